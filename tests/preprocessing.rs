@@ -79,7 +79,7 @@ fn extended_preprocessing_matches_torchvision() {
     for (name, manifest, max, mean) in [
         ("colour", &color, 1.01, 0.1),
         ("bicubic", &bicubic, 2.01, 0.01),
-        // Each of the two passes may round the other way.
+        // The resize of each axis may round the other way.
         ("squeezed", &squeezed, 2.01, 0.01),
         ("grey", &gray, 1.01, 0.2),
     ] {

@@ -64,7 +64,7 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
 }
 
 /// Replaces every value in the rows of a `tail` response with null. An allowlist would not do,
-/// because a column that `--keep` copies may have any name and any type.
+/// because a kept column may have any name and any type.
 fn redact_rows(mut tail: Value) -> Value {
     let rows = tail["rows"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut);
     rows.flat_map(|row| row.values_mut()).for_each(|value| *value = Value::Null);

@@ -1,9 +1,6 @@
 //! The syntax and help texts of all commands.
 //!
 //! clap parses them for both `dlc` and the node console, and [`crate::run`] executes them.
-//!
-//! If no cluster runs, `dlc` can start a *temporary node* that lasts for one command. To *publish*
-//! a model is to store it in the cluster under a name that jobs can use.
 
 use clap::{CommandFactory as _, Parser};
 use dlc_protocol::types::{FileName, JobId};

@@ -1,9 +1,8 @@
 //! `fsck`: makes all nodes verify their replicas in parallel, and names the damaged files.
 //!
 //! Each node checks its replicas against their digests, and the coordinator schedules the repairs.
-//! A *blob* is the content of one file version. A node spreads its blobs over `BLOB_SHARDS`
-//! directories, called *shards*, and reports its progress in shards. An *orphaned* replica is on a
-//! disk, but not in the file catalog.
+//! A node spreads its blobs over `BLOB_SHARDS` directories, called *shards*, and reports its
+//! progress in shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 

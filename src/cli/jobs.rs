@@ -35,7 +35,7 @@ const STATS_COLUMNS: [(&str, &str); 10] = [
     ("assigned_nodes", "assigned_nodes"),
 ];
 
-/// How long `pause` and `cancel` wait for the nodes to write the rows that they have in memory.
+/// How long `pause` and `cancel` wait for the nodes to write the rows that they hold.
 const STORING_TIME_MAX: Duration = Duration::from_secs(10);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 

@@ -1,9 +1,7 @@
 //! The commands `train [MODEL]`, `models`, `models show` and `models remove`.
 //!
-//! To *publish* a model is to store its weights and its *manifest* in the cluster, under a name
-//! that jobs can use. The manifest is the TOML file that describes the preprocessing, outputs and
-//! labels. Without a FOLDER, `train` trains nothing: it publishes weights that are trained already,
-//! and has every node load them.
+//! Without a FOLDER, `train` trains nothing: it publishes weights that are trained already, and has
+//! every node load them.
 
 use std::path::Path;
 

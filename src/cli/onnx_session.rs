@@ -5,8 +5,8 @@
 //! is the other end of its standard input and output.
 //!
 //! The first response is the model's signature: its inputs and outputs, as JSON. Each request is
-//! then a frame with the inputs of one run. A response is two frames: the text of an error, which
-//! is empty if there is none, and the result. A *frame* is a byte string with a length prefix.
+//! then a frame with the inputs of one pass. A response is two frames: the text of an error, which
+//! is empty if there is none, and the result.
 
 use std::io::{self, Write};
 use std::path::PathBuf;

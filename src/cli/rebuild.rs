@@ -8,9 +8,8 @@
 //! An interrupted `rebuild` can be run again. Files are adopted in upload order, and nothing else
 //! modifies the catalog meanwhile, so the remaining ones are all newer than its newest entry.
 //!
-//! The *catalog* is the replicated list of SDFS files, and a *blob* is the content of one file
-//! version. Blob ids grow in upload order. To *adopt* a blob is to add it to the catalog as the
-//! newest version of its file.
+//! Blob ids grow in upload order. To *adopt* a blob is to add it to the catalog as the newest
+//! version of its file.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! The line with which a completed job ends: its rows, its time, its rate and its size.
 //!
-//! A table in a directory can also have rows of earlier runs. Such a row is *unchanged* if its
-//! input did not have to be computed again, *stale* if its input could not be read again, and
-//! *vanished* if its input has left the dataset.
+//! A table in a directory can also have rows of earlier runs, which are unchanged, stale, or belong
+//! to vanished inputs.
 
 use std::fmt;
 use std::path::Path;

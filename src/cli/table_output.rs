@@ -149,8 +149,7 @@ impl TableOutput {
         caller: &mut Caller,
     ) -> Result<WrittenTable, CommandError> {
         let interruptible = Interruptible::begin();
-        // The types of the columns that `--keep` copies from the dataset are known only once the
-        // job has ended.
+        // The types of the kept columns are known only once the job has ended.
         let layout = TableLayout::new(self.format, rows.table_schema()?)?;
         let sink = match self.destination {
             Destination::Stdout => Sink::Stdout { print: &mut *caller.print },

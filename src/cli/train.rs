@@ -1,8 +1,8 @@
 //! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
 //!
 //! An ordinary job computes the backbone's embeddings of all images. The client then fits a linear
-//! head to them, which takes seconds, and *publishes* it with the backbone's weights: it stores
-//! both in the cluster as the model NAME.
+//! head to them, which takes seconds, and publishes it with the backbone's weights as the model
+//! NAME.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -37,8 +37,8 @@ use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files
 /// probe, and stores it in the cluster as the model `name`.
 ///
 /// # Errors
-/// The name is invalid or taken, the user declines to replace a probe, there are too few examples,
-/// or inference or publishing fails.
+/// The name is invalid or taken, the user declines to replace a linear probe, there are too few
+/// examples, or inference or publishing fails.
 pub(crate) fn train_linear_probe(
     client: &mut Client,
     name: &str,
@@ -48,7 +48,7 @@ pub(crate) fn train_linear_probe(
 ) -> Result<CommandOutput, CommandError> {
     let name = &ModelName::for_user_model(name)?;
     if caller.node == NodeKind::Temporary {
-        // The node ends with this command, so only the copy of the probe in the user's data
+        // The node ends with this command, so only the copy of the linear probe in the user's data
         // directory will remain.
         saved_linear_probes::check_writable()?;
     }
@@ -185,8 +185,8 @@ fn read_examples(
 
 /// Asks whether to replace the linear probe `name`.
 ///
-/// If standard input is empty, as in a script, the probe is replaced without confirmation. On a
-/// terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.
+/// If standard input is empty, as in a script, the linear probe is replaced without confirmation.
+/// On a terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.
 fn confirm_replacement(
     name: &ModelName,
     prompt: &mut dyn FnMut(&str) -> String,

@@ -1,9 +1,4 @@
 //! `wait`: shows a job's progress until it ends.
-//!
-//! A job with `--out DIR/` is one *run* on a table of Parquet files (*parts*), which may have rows
-//! of earlier runs. Such a row is *stale* if its input could not be read again. It is *protected*
-//! if its input is gone, but removing all such rows would shrink the table by more than a tenth. A
-//! *temporary* node is started just for one command, whereas a *lasting* node outlives it.
 
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};

@@ -1,10 +1,4 @@
 //! Submits inference jobs, waits for them, and reads their results.
-//!
-//! A job's *sink* is where its rows go: SDFS, or the Parquet files (*parts*) of `--out DIR/`. A
-//! *published* model is stored in the cluster, with a *manifest* that describes its preprocessing,
-//! outputs and labels. A *composite* model joins several models, for `--each-box` or, as a
-//! *bundle*, for `--also`. A dataset is *unshared* if no node may read it in place
-//! (`node --share`).
 
 mod error;
 mod last_rows;
@@ -68,7 +62,7 @@ pub enum Unshared {
 
 impl PreparedJob {
     /// Prepares a job: derives [`JobSpec::output`] from `request` and `model`, and preserves the
-    /// columns that `spec` copies from the dataset. Zero-shot `labels` replace the model's own.
+    /// kept columns of `spec`. Zero-shot `labels` replace the model's own.
     ///
     /// # Errors
     /// The model cannot compute what `request` asks for, or a label is unusable.
@@ -84,7 +78,7 @@ impl PreparedJob {
             parts.model = registry::identify(client, model)?;
         }
         // Classification with default options needs no manifest, so such a job is accepted even
-        // while the model's files cannot be read. Its Parquet files then record no model.
+        // while the model's files cannot be read. Its parts then record no model.
         let is_ordinary = labels.is_none()
             && *request == OutputRequest::default()
             && !matches!(model.model.origin, ModelOrigin::Composite(_));
@@ -235,8 +229,8 @@ fn digest_of_labels(labels: &[String]) -> Digest {
     Digest::of(&dlc_protocol::encode(&texts))
 }
 
-/// Returns the output settings of a job with `--out DIR/`, with a random id for this run of the
-/// command. The cluster writes the Parquet files to `root`, which must be normalized.
+/// Returns the output settings of a job with `--out DIR/`, with a random id for this run. The
+/// cluster writes the parts to `root`, which must be normalized.
 pub fn parts_sink(root: String, is_appending: bool, allowed_changes: Vec<TableChange>) -> SinkSpec {
     // The kernel's generator does not fail once the machine has booted.
     let run = RunId(getrandom::u64().expect("the kernel provides random bytes"));
@@ -257,8 +251,7 @@ pub fn submit(client: &mut Client, spec: JobSpec) -> Result<JobId, ClientError> 
 /// that a node may read it, and not that it exists.
 ///
 /// # Errors
-/// The dataset is neither in a directory that a node may read (`--share`) nor in SDFS, or the
-/// request fails.
+/// The dataset is neither in a share nor in SDFS, or the request fails.
 pub fn check_dataset(client: &mut Client, dataset: &str) -> Result<(), ClientError> {
     // A new coordinator replies `Pending` until its members have reported which directories they
     // share, but only for a few seconds.

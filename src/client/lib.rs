@@ -11,8 +11,6 @@
 //! | [`failover`] | fails over to another node |
 //! | [`error`] | [`ClientError`] and its [`ErrorKind`] |
 //!
-//! To *publish* a model is to store it in the cluster, under a name that jobs can use.
-//!
 //! # Example
 //!
 //! Classifies the SDFS files `lenet*.png` with LeNet, and prints the result rows:
@@ -134,7 +132,7 @@ impl Client {
         &self.dialer.keyring
     }
 
-    /// Returns the dialer that opens connections for transferring file contents.
+    /// Returns the dialer that opens connections for transferring blobs.
     pub fn dialer(&self) -> &Dialer {
         &self.dialer
     }

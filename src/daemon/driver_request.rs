@@ -1,7 +1,4 @@
 //! Requests and notifications from other threads to the `node` thread.
-//!
-//! That thread, the *driver*, owns the node's state machine. A *blob* is the immutable content of
-//! one version of an SDFS file.
 
 use std::time::Duration;
 

@@ -1,9 +1,6 @@
 //! The runtime of a node or an introducer: the threads, sockets, disks and clocks that drive the
 //! state machines.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. A *page* is a section of the
-//! listing of a job's inputs, and a *part* is one Parquet file of a job's result table.
-//!
 //! The protocols are sans-I/O state machines (`dlc_node`, `dlc_membership`) that make all
 //! decisions. The threads in this crate feed them events from the clock, the network and the disk,
 //! and execute their outputs. Each state machine is owned by one thread, so none needs a lock.
@@ -31,7 +28,7 @@
 //! | `load` | loads and unloads models | `worker::load` |
 //! | `fetch` | in the wheel, one for each library or model that is being downloaded | `dlc_util::fetch` |
 //! | `part` | one for each part that this node is encoding and storing | `parts::part_threads` |
-//! | `writer` | one for each job whose output directory this node manages | `parts::writer_threads` |
+//! | `writer` | one for each writer on this node | `parts::writer_threads` |
 //! | `inspect` | up to 256: each looks at a job's destination. Others remove the markers afterwards | `parts::inspection_threads` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
 //! | `share` | access one location of `--share`, and may hang. The limit is 1 per core (at least 16) for a directory, and 8 per core (at least 64) for a bucket | `dlc_source::IoThreads` |
@@ -44,9 +41,9 @@
 //! | `http`, `http-client` | serve browsers and scripts | `dlc_http` |
 //! | `console` | runs the commands typed at the node's prompt | `dlc_cli` |
 //!
-//! `load` and `infer` also wait for the *runners*, the subprocesses that run the models.
-//! `compute-N` waits for the subprocesses that decode HEIC, or that decode all images if an image
-//! may have crashed another node. A subprocess that makes no progress for 10 s is killed.
+//! `load` and `infer` also wait for the runners. `compute-N` waits for the subprocesses that decode
+//! HEIC, or that decode all images if an image may have crashed another node. A subprocess that
+//! makes no progress for 10 s is killed.
 //!
 //! An introducer runs only `ping`, `keys`, `connections` and `connection-N`. An introducer inside a
 //! node's process has its own set of these threads, and also the thread `introducer`, which passes
@@ -103,11 +100,10 @@
 //!
 //! # Shutdown
 //!
-//! A node first stores the result rows that exist only in its memory (`dlc_node::held_rows`). A
-//! node that is the only voter also hands over its vote (`dlc_node::shutdown`). The node then tells
-//! the members that it is stopping. Connections end next, while `node` still answers their
-//! requests. Then `node` and `ping` exit, which closes the channels that the remaining threads
-//! block on.
+//! A node first stores its held rows (`dlc_node::held_rows`). A node that is the only voter also
+//! hands over its vote (`dlc_node::shutdown`). The node then tells the members that it is stopping.
+//! Connections end next, while `node` still answers their requests. Then `node` and `ping` exit,
+//! which closes the channels that the remaining threads block on.
 
 mod audit;
 mod channels;

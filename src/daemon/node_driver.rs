@@ -1,7 +1,6 @@
 //! The `node` thread: the event loop that owns the node state machine and executes its outputs.
 //!
-//! A *view* is the failure detector's current list of members. Names such as `disk` and `ping` are
-//! other threads of this process.
+//! Names such as `disk` and `ping` are other threads of this process.
 //!
 //! This thread never blocks on another thread, and sends only with `try_send`. If a channel is
 //! full, the output is queued locally or immediately reported to the state machine as failed.

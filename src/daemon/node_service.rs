@@ -1,7 +1,5 @@
 //! A node's request handlers, which run on the `connection-N` threads.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file.
-//!
 //! A connection carries peer messages, one membership request, client requests, or blob transfers.
 //! An upload is acknowledged only after it is synced to disk and recorded by the state machine.
 //! These threads dial other nodes only to forward an upload along its replication chain, and to

@@ -1,7 +1,6 @@
 //! Node startup: opens the data directory, and wires up the state machines, channels and threads.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. A *share* is a directory or
-//! bucket prefix that the node may read (`--share`). The crate's documentation lists the threads.
+//! The crate's documentation lists the threads.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Makes thumbnails of the input images in this node's shares (the locations given by `--share`).
+//! Makes thumbnails of the input images in this node's shares.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +36,8 @@ impl Thumbnails {
         }
     }
 
-    /// Reads `image` on the I/O threads of its directory or bucket, so that a hung mount blocks the
-    /// caller for at most [`READ_TIMEOUT`].
+    /// Reads `image` on the I/O threads of its share, so that a hung mount blocks the caller for at
+    /// most [`READ_TIMEOUT`].
     fn read(&self, location: SharedLocation, image: RowImage) -> Result<Vec<u8>, Refusal> {
         let SharedLocation { root, selection } = location;
         let not_shared = Refusal::NotShared(root.clone());

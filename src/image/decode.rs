@@ -8,8 +8,7 @@
 //! - A file with missing or corrupt pixel data is rejected, not partially decoded. A missing
 //!   trailer is tolerated. A PNG file is accepted if either of its two checksums is right.
 //!
-//! A `Meter` aborts a decoder that uses too much CPU time or memory. A *permit* reserves memory for
-//! a large image in a budget that all threads share.
+//! A `Meter` aborts a decoder that uses too much CPU time or memory.
 
 use std::io::ErrorKind;
 use std::panic::catch_unwind;

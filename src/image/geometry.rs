@@ -1,6 +1,4 @@
 //! Maps a region of an upright image to the pixels as the file stores them.
-//!
-//! An image is *upright* once its EXIF orientation has been applied.
 
 use std::ops::Range;
 

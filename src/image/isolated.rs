@@ -4,8 +4,6 @@
 //! The pixels are the same as in the node's own process. This path is slower by one round trip per
 //! image, so nodes take it only when the coordinator asks for it, for example because an input may
 //! have killed a node.
-//!
-//! A *view* is an image that has been resized, cropped and padded to a model's input.
 
 use std::borrow::Cow;
 

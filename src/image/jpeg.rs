@@ -4,9 +4,8 @@
 //! time, and it tolerates the nonconforming files that cameras and phones write. Its warnings are
 //! ignored unless pixels are missing or wrong. Such a file is rejected instead of padded with gray.
 //!
-//! An *input* (`InputSpec`) describes one model's input tensor and preprocessing. Several models
-//! may share a decoded image. An image is *upright* once its EXIF orientation has been applied. A
-//! *permit* reserves memory for a large image in a budget that all threads share.
+//! An `InputSpec` describes one model's input tensor and preprocessing. Several models may share a
+//! decoded image.
 
 use std::ffi::{CStr, c_int, c_ulong};
 use std::marker::PhantomData;

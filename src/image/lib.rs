@@ -1,5 +1,4 @@
-//! Decodes image files, and preprocesses them for models. A *view* is an image, or a region of it,
-//! after it has been resized, cropped and padded to a model's input.
+//! Decodes image files, and preprocesses them for models.
 //!
 //! ```text
 //! file ── decode ──► DecodedImage ── view(region, input) ──► View ── Normalization ──► floats

@@ -1,5 +1,4 @@
-//! Encodes and decodes *maps*: grayscale PNG files with one value per pixel, such as a class or a
-//! depth.
+//! Encodes and decodes maps as grayscale PNG files.
 
 use std::io::Write as _;
 

@@ -1,6 +1,4 @@
 //! Computes the sizes and offsets of a model's resize, crop and pad steps for an image of one size.
-//!
-//! An image is *upright* once its EXIF orientation has been applied.
 
 use std::ops::Range;
 

@@ -3,9 +3,6 @@
 //!
 //! Only what survives the crop is resized, and only the result is rotated. That yields the same
 //! pixels as rotating, resizing and cropping the whole image.
-//!
-//! An image is *upright* once its EXIF orientation has been applied. *Taps* are the source pixels
-//! and weights that make up one output pixel.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -162,8 +159,8 @@ impl Resampling {
     ) -> Result<DynamicImage, ImageError> {
         let size = (self.columns.count(), self.rows.count());
         let mut content = if self.stage.resamples() {
-            // Reserve memory for the intermediate image between the two passes. For a source of 1 x
-            // 65,535 pixels, it is far larger than both the source and the result.
+            // Reserve memory for the intermediate image between the resizes of the two axes. For a
+            // source of 1 x 65,535 pixels, it is far larger than both the source and the result.
             let area = |width: u32, height: u32| u64::from(width) * u64::from(height);
             let pixels = area(size.0, image.height().max(size.1)).max(area(image.width(), size.1));
             let _permit =
@@ -184,8 +181,8 @@ impl Resampling {
 
     /// Returns which axis of the stored image is resized first.
     ///
-    /// The order of the two passes affects the result: even rounding alone changes a confidence of
-    /// ViT by 0.02. So the passes run in the order that they would have on the upright image.
+    /// The order of the two axes affects the result: even rounding alone changes a confidence of
+    /// ViT by 0.02. So the axes are resized in the order that they would have on the upright image.
     fn first_axis(&self) -> FirstAxis {
         let (is_transposed, ..) = decompose_orientation(self.orientation);
         match (self.stage.is_height_first, is_transposed) {
@@ -194,7 +191,7 @@ impl Resampling {
         }
     }
 
-    /// Resizes `image` with a filter of `fast_image_resize`, in one pass per axis.
+    /// Resizes `image` with a filter of `fast_image_resize`, one axis at a time.
     fn convolve(
         &self,
         image: &DynamicImage,

@@ -61,8 +61,8 @@ pub struct Scaling {
     pub order: AxisOrder,
 }
 
-/// The order in which an antialiasing filter resizes the width and the height of an image. Each of
-/// the two passes rounds to 8 bits, so the order changes the result slightly.
+/// The order in which an antialiasing filter resizes the width and the height of an image. The
+/// pixels are rounded to 8 bits after each axis, so the order changes the result slightly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AxisOrder {

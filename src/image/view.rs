@@ -2,9 +2,6 @@
 //!
 //! The EXIF orientation is applied first, then the treatment of transparency and palettes, and then
 //! the stages of the image's [`Plan`].
-//!
-//! A *stage* is one resize followed by a crop or padding, with its sizes computed for this image. A
-//! *permit* reserves memory for a large image in a budget that all threads share.
 
 use std::borrow::Cow;
 

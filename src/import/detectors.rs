@@ -10,9 +10,6 @@
 //! labels come next, and then the outputs' values for a test image. The outputs' names only break a
 //! tie. Whatever remains ambiguous is refused, and the error names the [`DetectorSettings`] that
 //! would settle it.
-//!
-//! A layout is the output format of one family of detectors. The evidence is all that is known
-//! about the model: its graph, its metadata, the user's settings, and any outputs for a test image.
 
 mod error;
 mod evidence;

@@ -19,8 +19,8 @@
 //! | [`onnx_download`] | downloads the ONNX file of a repository that has nothing to export |
 //! | [`cache`] | caches all of these results, and survives interruptions |
 //!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A
-//! verdict is the sentence that tells the user how closely the export matches the original.
+//! An export's *verdict* is the sentence that tells the user how closely the export matches the
+//! original.
 
 mod cache;
 mod checkpoint;

@@ -12,10 +12,6 @@
 //!
 //! Result tables store the aspects. If their definition changes, every existing table rejects the
 //! model that wrote it.
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A chain
-//! is a detector with a second model that runs on each box (`--each-box`), and a bundle is several
-//! models that run on the same images (`--also`). The decoder is dlc's image decoder.
 
 use std::collections::BTreeMap;
 

@@ -26,10 +26,6 @@
 //! | `preprocessor` | derives the image preprocessing from that metadata |
 //! | `conflict` | words the refusal of sources that contradict each other |
 //! | `directory`, `file_names` | find and read the files of an untrusted model |
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A
-//! shipped graph is the ONNX graph of a popular model, without weights, that is embedded in dlc so
-//! that the model needs no Python.
 
 mod commits;
 mod conflict;

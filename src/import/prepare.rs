@@ -1,6 +1,5 @@
-//! Turns an ONNX file and the files beside it into the weights and the manifest that nodes run.
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels.
+//! Turns an ONNX file and the files beside it into the weights and the
+//! [manifest](dlc_model::manifest) that nodes run.
 
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;

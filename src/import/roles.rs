@@ -2,9 +2,6 @@
 //!
 //! An output must have a suitable shape. Among several such outputs, the labels and the usual names
 //! decide, or else the user must. The outputs of a detector are chosen in `detectors`.
-//!
-//! An output's role says what it holds, such as scores, boxes or an embedding. A task is what a
-//! model computes, such as classification.
 
 use dlc_model::manifest::{Output, Role};
 use dlc_model::onnx::GraphInfo;

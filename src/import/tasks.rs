@@ -12,10 +12,7 @@
 //! If the evidence gives no task, or a task that could fail the model's warm-up, the options of the
 //! command that imports the file decide.
 //!
-//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
-//! and any outputs for a test image. An output's role says what it holds, such as scores, boxes or
-//! an embedding. The warm-up is the trial run of a model when it is loaded. The task `raw` returns
-//! the outputs unchanged.
+//! The task `raw` returns the outputs unchanged.
 
 use dlc_model::manifest::{Activation, Detector, Output, Role};
 use dlc_model::onnx::{Ending, GraphInfo, GraphOutput};

@@ -1,6 +1,6 @@
 //! Compares a GPU's result for a test image with the CPU's, before the GPU gets real images.
 //!
-//! Each result comes from a *runner*, a sandboxed process that runs the model on one device.
+//! Each result comes from a [runner](crate::runner) on one device.
 
 use dlc_image::{InputImage, Layout, Samples};
 use dlc_model::backend::{BackendError, GpuError};

@@ -8,8 +8,7 @@
 //!
 //! A model has one runner on the CPU, or one for each GPU: see the modules `device` and `gpu`.
 //!
-//! The HEIF decoder runs in a sandbox too. Manifests, the TOML files that describe models, are in
-//! `dlc_model`.
+//! The HEIF decoder runs in a sandbox too. Manifests are in `dlc_model`.
 
 mod agreement;
 mod bfloat16;

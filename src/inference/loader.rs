@@ -1,7 +1,6 @@
-//! Starts the runners (sandboxed model processes) of a node, on the device that `--device` selects.
+//! Starts the [runners](crate::runner) of a node, on the device that `--device` selects.
 //!
-//! A model's *manifest* describes its input and outputs. Its *warm-up* is a first run on synthetic
-//! images, which checks the model against the manifest.
+//! The warm-up checks the model against its manifest.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -37,8 +36,8 @@ const START_ATTEMPTS: usize = 3;
 /// the options of the process.
 type RunnerKey = (Digest, String);
 
-/// Loads each model into runners, which are sandboxed processes. Models that differ only in their
-/// linear heads or labels share their runners in float32.
+/// Loads each model into runners. Models that differ only in their linear heads or labels share
+/// their runners in float32.
 pub struct ModelLoader {
     launcher: Launcher,
     gpus: Option<Gpus>,
@@ -62,8 +61,8 @@ impl ModelLoader {
         })
     }
 
-    /// Returns the processes that run the model, after a trial run on synthetic images. Reuses
-    /// healthy processes with the same weights and options.
+    /// Returns the processes that run the model, after a warm-up. Reuses healthy processes with the
+    /// same weights and options.
     fn warm_pool(
         &mut self,
         manifest: &mut Manifest,

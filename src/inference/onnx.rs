@@ -1,4 +1,4 @@
-//! Runs a model on ONNX Runtime, inside the sandboxed process that a node starts for the model.
+//! Runs a model on ONNX Runtime, inside a [runner](crate::runner).
 
 mod bfloat16;
 mod cpu;

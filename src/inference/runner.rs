@@ -1,5 +1,4 @@
-//! The node's handle to a *runner*, the sandboxed process that runs a model, and the messages
-//! between the two.
+//! The node's handle to a runner, and the messages between the two.
 //!
 //! The first request is the weights file. Each later request is a *round*: the node copies 8-bit
 //! images into the shared memory, and sends their layouts and the names of the outputs. The tensors
@@ -35,7 +34,7 @@ const ROUND_BYTES_MAX: usize = 128 << 20;
 /// The maximum number of images in one request to a model's process.
 pub(crate) const ROUND_IMAGES_MAX: usize = 1_024;
 
-/// The settings of a runner, the sandboxed process that runs a model.
+/// The settings of a runner.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunnerOptions {
     /// The format of the weights.
@@ -58,7 +57,7 @@ impl RunnerOptions {
     }
 }
 
-/// What a model's sandboxed process reports to the node once the model is loaded.
+/// What a runner reports to the node once the model is loaded.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Readiness {
     /// The number of images per request at which the model runs efficiently.
@@ -91,7 +90,7 @@ enum Response {
     CpuTime,
 }
 
-/// The handle to a sandboxed process that runs one model. Two requests can be under way at once.
+/// The handle to a runner. Two requests can be under way at once.
 pub(crate) struct Runner {
     sandbox: Sandbox,
     pub(crate) readiness: Readiness,

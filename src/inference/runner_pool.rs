@@ -1,4 +1,4 @@
-//! The runners (sandboxed processes) of one model: one on the CPU, or one for each GPU.
+//! The [runners](crate::runner) of one model: one on the CPU, or one for each GPU.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -1,7 +1,4 @@
-//! Checks a loaded model against its manifest, before it gets real images.
-//!
-//! The manifest describes the model's input, outputs and task. A *runner* is the sandboxed process
-//! that runs the model.
+//! Checks a loaded model against its [manifest](dlc_model::manifest), before it gets real images.
 
 use dlc_image::{Geometry, InputImage};
 use dlc_model::backend::{BackendError, SignatureError};

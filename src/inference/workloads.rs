@@ -1,8 +1,7 @@
 //! The workloads that `node` runs when it is started as a sandbox, and their resource limits.
 //!
 //! To isolate untrusted models and images, the program starts itself again as a confined
-//! subprocess. An argument names the *workload*, which is what that subprocess does. A *warm-up*
-//! is a model's first run, on synthetic images.
+//! subprocess. An argument names the workload.
 //!
 //! | workload | first request | later requests | limits |
 //! |---|---|---|---|

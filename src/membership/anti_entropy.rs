@@ -1,9 +1,8 @@
 //! Anti-entropy and partition healing.
 //!
-//! Pings and acks carry a digest of the sender's *view*, its list of the live members. Two members
-//! whose digests keep differing perform a push-pull sync of their full state over TCP. Members also
-//! ping removed members and announce themselves to the introducers, so that the sides of a
-//! partition find each other again.
+//! Pings and acks carry a digest of the sender's view. Two members whose digests keep differing
+//! perform a push-pull sync of their full state over TCP. Members also ping removed members and
+//! announce themselves to the introducers, so that the sides of a partition find each other again.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -3,9 +3,6 @@
 //! Compile-time assertions at the end check the relations that two guarantees depend on: all live
 //! members learn of a silent machine within 5 s, and neither 30 % packet loss nor a pause of 1 s
 //! removes a live member.
-//!
-//! A member's *monitors* are its ring predecessors, which ping it. *Helpers* probe it on a
-//! monitor's behalf. To *accuse* a member is to declare it suspect.
 
 use std::time::Duration;
 

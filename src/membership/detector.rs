@@ -18,8 +18,7 @@
 //! Sources: SWIM, section 3.1 (indirect probes); Lifeguard, section 3.1 (local health: a member
 //! that receives little is slower to accuse).
 //!
-//! To *accuse* a member is to declare it suspect. A *helper* is a member that probes indirectly. A
-//! *server* is a node name together with the id of its data directory.
+//! The crate's documentation introduces monitors, helpers and accusations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -52,7 +51,7 @@ pub(crate) enum Action {
         /// Sequence number of the probe, which the ack echoes.
         sequence: u64,
     },
-    /// Ask other members (helpers) to probe the target on this node's behalf.
+    /// Ask helpers to probe the target on this node's behalf.
     RequestIndirectProbes {
         /// The member to probe.
         target: NodeId,

@@ -3,7 +3,7 @@
 //!
 //! [`Membership`] tracks whether this node is a member and which other members are live. It decides
 //! when each of them is probed, suspected, removed and readmitted. Sockets, clocks and encoding
-//! belong to the caller, the *driver*. A node's *view* is its list of the live members.
+//! belong to the driver.
 //!
 //! # Usage
 //!

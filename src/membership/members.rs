@@ -4,8 +4,7 @@
 //! last-writer-wins register. Nodes that have received the same updates therefore agree, regardless
 //! of the order of arrival. Removed members are retained as tombstones.
 //!
-//! The *view* is the list of the live members. A member's *accusers* are the members that have
-//! declared it suspect. A *storage id* identifies a data directory.
+//! A member's *accusers* are the members that have declared it suspect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Executes the failure detector's actions: pings, indirect probes and TCP probes.
 //!
-//! In an indirect probe, other members (*helpers*) ping the target for this node. They are chosen
-//! round-robin from the target's nearest responsive ring predecessors.
+//! In an indirect probe, helpers ping the target for this node. They are chosen round-robin from
+//! the target's nearest responsive ring predecessors.
 
 use std::net::SocketAddr;
 

@@ -4,9 +4,7 @@
 //! A suspect is removed when a second member accuses it or when its suspicion times out.
 //! Accusations, removals and refutations are broadcast to all live members.
 //!
-//! To *accuse* a member is to declare it suspect. A member's *monitors* are its ring predecessors,
-//! which ping it. A process is *evicted*, and must stop, when a newer process owns its name.
-//! Failpoints are deliberate bugs that only the simulator enables.
+//! A process is *evicted*, and must stop, when a newer process owns its name.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -2,9 +2,6 @@
 //!
 //! `dlc_inference` implements these traits, and `bin/node.rs` passes the implementation to the
 //! daemon. The daemon's tests use a stub, so they start no runner processes.
-//!
-//! A runner is the sandboxed subprocess in which a model runs. A manifest is the TOML file that
-//! describes a model's preprocessing, outputs and labels.
 
 mod bfloat16;
 mod device;
@@ -64,8 +61,7 @@ pub trait BackendLoader: Send {
 /// Where a loaded model runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The number of runners (sandboxed processes that run the model): one on the CPU, or one per
-    /// GPU.
+    /// The number of runners: one on the CPU, or one per GPU.
     pub runners: usize,
     /// The number of images with which a call of [`Backend::run`] is efficient. At least 1.
     pub batch_size: usize,

@@ -2,8 +2,6 @@
 //! heads, and postprocessing of outputs.
 //!
 //! The backends, which need ONNX Runtime and libtorch, are in `dlc_inference` and `dlc_torch`.
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels.
 
 pub mod backend;
 pub mod compare;

@@ -135,10 +135,10 @@ pub struct Manifest {
     /// value in a user's manifest.
     #[serde(default, skip_serializing_if = "is_default")]
     pub source: ModelIdentity,
-    /// The second model of a *chain* (`--each-box`), which runs on each box that a detector finds.
+    /// The second model of a chain (`--each-box`), which runs on each box that a detector finds.
     /// The other fields describe the detector.
     pub each_box: Option<Box<SecondModel>>,
-    /// The extra models of a *bundle* (`--also`), which run on the same images as the first model.
+    /// The extra models of a bundle (`--also`), which run on the same images as the first model.
     /// The other fields describe the first model.
     pub bundle: Option<Box<Bundle>>,
 }

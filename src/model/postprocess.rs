@@ -2,10 +2,6 @@
 //!
 //! A job's [`OutputSpec`] selects the postprocessor. Each [`OutputKind`] has a module here. To add
 //! a kind, follow "Add a task" in `src/README.md`.
-//!
-//! An `Outcome` is the result for one image, such as an encoded row or an error message. A manifest
-//! is the TOML file that describes a model's preprocessing, outputs and labels. An output's role
-//! says what it holds, such as scores, boxes or an embedding.
 
 mod budget;
 pub mod classification;

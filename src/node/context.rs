@@ -1,6 +1,5 @@
 //! The state that a node shares with its coordinator: Raft, the replicated state, the membership
-//! view and the output queues. A *blob* is the contents of one file version, and to *locate* it is
-//! to name its *holders*, the live nodes with a replica.
+//! view and the output queues. To *locate* a blob is to name its holders.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -3,8 +3,7 @@
 //! The node announces when its disk is full, hanging or failing, when its link is slow, and when it
 //! is leaving. Membership gossips that to all members, so that nothing waits for a degraded node
 //! (guarantees P13 and P17 in `guarantees.md`). Raft detects a hanging disk from its log writes.
-//! The *driver*, which does the I/O for this state machine, detects full disks, slow links and
-//! unreachable members.
+//! The driver detects full disks, slow links and unreachable members.
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
-//! This node's side of [holding rows](dlc_protocol::held) in memory: it writes them as *parts*
-//! (Parquet files) on the coordinator's orders, and shows them to clients. Before the node stops or
-//! leaves, it *drains*: it takes no further task, and waits until its rows are stored.
+//! This node's side of [held rows](dlc_protocol::held): it writes them as parts on the
+//! coordinator's orders, and shows them to clients. Before the node stops or leaves, it drains.
 
 use std::time::Duration;
 

@@ -1,8 +1,5 @@
 //! The interface between a node and its driver: events in, outputs out.
 //!
-//! A *blob* is the contents of one version of an SDFS file. A *page* lists consecutive inputs of a
-//! job, and a *part* is a Parquet file of its rows. A *writer* manages a job's output table.
-//!
 //! The driver is `dlc-daemon` in production and `tests/sim` in simulation. Each output is a single
 //! I/O operation. Drivers match outputs without a wildcard, so the compiler reports a missing case.
 
@@ -173,7 +170,7 @@ pub enum NodeEvent {
     },
     /// Completes an [`Output::Download`].
     Downloads(DownloadReport),
-    /// The state of the writer of an output table, which an [`Output::Write`] has started.
+    /// The state of a writer that an [`Output::Write`] has started.
     Writer(WriterReport),
     /// Completes an [`Output::Inspect`].
     Inspected {
@@ -216,7 +213,7 @@ impl JobFileUpload {
     /// stored only if the file is the job's result summary.
     ///
     /// # Errors
-    /// The rows do not fit the columns of their Parquet file.
+    /// The rows do not fit the columns of their part.
     pub fn encode(&self, encoder: &dyn Encoder, labels: Vec<String>) -> Result<Vec<u8>, Cause> {
         Ok(match &self.file.content {
             JobFileContent::Page { files, .. } => files.to_stored(),
@@ -262,7 +259,7 @@ pub enum Output {
     },
     /// Upload a job's file, as a client would. Completes with [`NodeEvent::Pushed`].
     Push(JobFileUpload),
-    /// Encode rows as a Parquet file, and store it where its order says. Completes with
+    /// Encode rows as a part, and store it where its order says. Completes with
     /// [`NodeEvent::PartWritten`], unless the destination hangs.
     WritePart {
         /// The coordinator's request: which rows to write, and where.
@@ -270,8 +267,7 @@ pub enum Output {
         /// The rows that the order names, in input order.
         rows: Vec<Row>,
     },
-    /// Limit the time for encoding the Parquet files of this job, which was cancelled. There is no
-    /// reply.
+    /// Limit the time for encoding the parts of this job, which was cancelled. There is no reply.
     LimitParts(JobId),
     /// Read and decode a stored page of a job's input listing. Completes with
     /// [`NodeEvent::PageRead`].
@@ -298,7 +294,7 @@ pub enum Output {
     CheckSource {
         /// The job that needs the directory.
         job: JobId,
-        /// The directory, with the sample files (witnesses) by which to recognize it.
+        /// The root, with its witnesses.
         source: Source,
     },
     /// List a page of a job's directory. Completes with [`NodeEvent::Listed`], even if the mount
@@ -307,11 +303,10 @@ pub enum Output {
     /// Download the URLs of a job that this order names, and drop the downloads that it no longer
     /// needs. Completes at once with [`NodeEvent::Downloads`], which has their current states.
     Download(DownloadOrder),
-    /// Give these instructions to the writer of the job's output table, which starts if there is
-    /// none. It sends [`NodeEvent::Writer`] until it is stopped.
+    /// Give these orders to the job's writer, which starts if there is none. It sends
+    /// [`NodeEvent::Writer`] until it is stopped.
     Write(Box<WriterOrders>),
-    /// Stop the writer of this job's output table, once its current storage operation returns.
-    /// There is no reply.
+    /// Stop this job's writer, once its current storage operation returns. There is no reply.
     StopWriter(JobId),
     /// Inspect a job's destination. Completes with [`NodeEvent::Inspected`], unless the destination
     /// hangs.

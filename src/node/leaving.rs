@@ -124,8 +124,7 @@ impl Node {
         let can_leave = leaving.needed.under_replicated == 0 && !is_needed;
         // A node must be able to leave a broken cluster too. Its reply says what is left at risk.
         if self.drain != Drain::Ended {
-            // The handoff begins only after the node has stored its rows (the drain), which has a
-            // timeout of its own.
+            // The handoff begins only after the drain, which has a timeout of its own.
             leaving.deadline = now + STALL_TIMEOUT;
         } else if can_leave || leaving.deadline <= now {
             leaving.is_announced = true;

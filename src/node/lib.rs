@@ -2,9 +2,7 @@
 //!
 //! Every [`Node`] has a Raft instance, the replicated [`state`], its local replicas, a worker, and
 //! the pending requests of its clients. While it is the Raft leader it also runs the coordinator.
-//! The failure detector (`dlc-membership`) runs on its own thread and delivers *views*, the current
-//! lists of members, as events. A *part* is a Parquet file of a job's rows, and a *writer* moves
-//! parts into the job's output table.
+//! The failure detector (`dlc-membership`) runs on its own thread and delivers views as events.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -17,7 +15,7 @@
 //! | `coordinator` | everything that only the leader does |
 //! | `replicas` | executes the coordinator's replication commands |
 //! | `held_rows` | has the rows of this node's tasks written as parts |
-//! | `writers` | drives this node's writers of Parquet parts |
+//! | `writers` | drives this node's writers |
 //! | `inspections` | tells the coordinator what this node sees at a destination |
 //! | `salvage` | salvages the files of a log that `rebuild` has replaced |
 //! | `joining`, `leaving`, `shutdown` | joining, decommissioning and graceful shutdown |
@@ -94,7 +92,7 @@ pub struct Node {
     leaving: Option<Leaving>,
     drain: Drain,
     /// The clients that have asked this node to prepare for a stop. They wait for their replies
-    /// until the rows in its memory are stored.
+    /// until its held rows are stored.
     stop_waiters: Vec<RequestToken>,
     /// The clients that wait for this node's `rebuild`.
     rebuild_waiters: Vec<RequestToken>,
@@ -106,8 +104,8 @@ pub struct Node {
     replicas: LocalReplicas,
     /// When to next report to the leader where the replicas on this disk differ from the catalog.
     report_at: Time,
-    /// The id of the last report of replicas that the catalog does not list for this node. It
-    /// starts at a random value, so that replies meant for an earlier process are ignored.
+    /// The id of the last report of unlisted replicas. It starts at a random value, so that replies
+    /// meant for an earlier process are ignored.
     report_id: u64,
     /// The number of replicas found corrupt or missing since the start.
     lost_replicas: u64,
@@ -484,12 +482,12 @@ impl Node {
     }
 
     fn handle_listed(&mut self, request: ListRequest, listed: Option<Listed>) {
-        // Only the request for a range of a shard has a read id.
+        // Only the request for a section has a read id.
         if request.read.is_some() {
             return self.worker.handle_shard_read(self.ctx.now, &request, listed);
         }
         self.worker.sources.end_listing(&request);
-        // A page of a directory's listing is valid whichever leader has asked for it.
+        // A page is valid whichever leader has asked for it.
         if let Some(Listed { page, .. }) = listed {
             self.send_to_leader(SchedulerMessage::Listed(request, page.into()));
         }

@@ -1,9 +1,6 @@
 //! Decides which model files SDFS keeps: those of the published models, of unfinished jobs, and of
 //! publications in progress. It is part of the replicated state.
 //!
-//! A *publication* is a client's upload of a model. It begins by *announcing* the names of the
-//! files that it will put.
-//!
 //! Only names with the role [`FileRole::Model`] are ever deleted. They can be put only during a
 //! publication that has announced them, so none is a user's file.
 
@@ -25,7 +22,7 @@ const PUBLICATIONS_MAX: usize = 1_000;
 pub(crate) struct Publications(BTreeMap<RequestId, Vec<FileName>>);
 
 impl Publications {
-    /// Records the beginning or the end of a model upload (publication).
+    /// Records the beginning or the end of a publication.
     ///
     /// # Errors
     /// [`Refusal::Busy`] if too many publications are in progress.

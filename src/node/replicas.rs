@@ -1,8 +1,6 @@
 //! Executes the coordinator's replication commands, and reports on this node's replicas.
 //!
-//! A *pull* copies a blob, the contents of one file version, from another node. A replica is
-//! *unlisted* if the catalog does not name this node as its holder. The node deletes it once the
-//! coordinator *releases* it.
+//! The node deletes an unlisted replica once the coordinator *releases* it.
 //!
 //! Commands from a deposed coordinator are fenced off by their term (guarantee P10). The rules for
 //! which replicas to keep are in `dlc_sdfs::local_replicas`.
@@ -17,8 +15,7 @@ use dlc_protocol::types::{BlobId, ServerId};
 use crate::Node;
 use crate::io::Output;
 
-/// The interval between reports of the replicas that are missing on this disk, or that the catalog
-/// does not list for this node.
+/// The interval between reports of missing and unlisted replicas.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -91,8 +88,8 @@ impl Node {
         self.replicas.lost() > 0 || self.replicas.has_orphans() || !self.discarded.is_empty()
     }
 
-    /// Reports missing replicas, and asks the coordinator for permission to delete those that the
-    /// catalog does not list for this node.
+    /// Reports missing replicas, and asks the coordinator for permission to delete unlisted
+    /// replicas.
     pub(super) fn report_replicas(&mut self) {
         if self.report_at > self.ctx.now || !self.has_replicas_to_report() {
             return;

@@ -1,10 +1,5 @@
 //! The replicated state machine: the SDFS catalog, the datasets and the jobs.
 //!
-//! A *blob* is the contents of one file version, and a *pinned* blob outlives the deletion of its
-//! file. A job's own files are *pages*, which list its inputs, and *parts*, which are Parquet files
-//! of its rows. A *publication* is the upload of a model. `rebuild` recovers from a lost quorum,
-//! and *adopts* the blobs on the nodes' disks into the catalog.
-//!
 //! Every member applies the same log entries in the same order, and so reaches the same state. One
 //! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
 //! retried request is executed only once (Raft, section 8).
@@ -340,8 +335,8 @@ impl ReplicatedState {
         // These files may have been deleted since their upload. From here on the job pins them.
         let mut files = spec.output.parameters.iter().chain(&spec.uploaded);
         files.try_for_each(|file| self.check_exists(file))?;
-        // Options that name columns need a dataset of shards, such as Parquet files. A shared
-        // directory is not checked here, because only its listing shows whether it has shards.
+        // Options that name columns need a dataset of shards. A shared directory is not checked
+        // here, because only its listing shows whether it has shards.
         if spec.has_columns() && spec.source != SourceSpec::Share && !has_shards(&spec.dataset) {
             return Err(Refusal::NoColumns(spec.dataset));
         }
@@ -408,9 +403,9 @@ impl ReplicatedState {
         }
     }
 
-    /// Applies an event of the node that manages the output table of `job`, and deletes from SDFS
-    /// the files of rows and lists of inputs that the job no longer needs. Opening the table may
-    /// remove unchanged files from the job's inputs, and those files are unpinned.
+    /// Applies an event of the writer of `job`, and deletes from SDFS the parts and pages that the
+    /// job no longer needs. Opening the table may remove unchanged files from the job's inputs, and
+    /// those files are unpinned.
     fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
         let parts = |jobs: &Jobs| -> BTreeSet<FileName> {
             let parts = jobs.job(job).into_iter().flat_map(|job| job.parts.values());

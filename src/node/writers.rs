@@ -1,10 +1,5 @@
 //! This node's side of writing parts: it turns the replicated state into the orders of its writers,
 //! passes on their status, and answers lookups. See [`dlc_protocol::parts`].
-//!
-//! A job's *writer* runs on one node, and moves *parts* (Parquet files) into the job's output
-//! table. Its *orders* say what it must do, and each assignment of a writer has a new *generation*.
-//! A *lookup* asks which inputs of a *page* of the dataset's listing have rows from an earlier run,
-//! and gets a *verdict* for each input.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,24 +21,24 @@ use rangemap::RangeSet;
 use crate::context::Context;
 use crate::io::Output;
 
-/// The interval at which the writers of output tables get new instructions, because the SDFS files
-/// that they must copy can move to other nodes.
+/// The interval at which writers get new orders, because the SDFS files that they must copy can
+/// move to other nodes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// A table writer that has not reported for this long counts as stuck in a storage operation.
+/// A writer that has not reported for this long counts as stuck in a storage operation.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// Maximum number of ranges of earlier rows that a job over SDFS files may keep or replace. The
 /// ranges must fit into one log entry.
 const CLAIMED_RANGES_MAX: usize = 500_000;
 
-/// The writers of the output tables that this node manages, by their jobs.
+/// This node's writers, by their jobs.
 #[derive(Default)]
 pub(crate) struct Writers {
     records: BTreeMap<JobId, WriterRecord>,
     /// The change counter of the replicated jobs when the writers were last updated, if ever.
     revision: Option<u64>,
     refresh_at: Time,
-    /// Whether the status of this node's table writers has changed since it was last reported to
-    /// the coordinator.
+    /// Whether the status of this node's writers has changed since it was last reported to the
+    /// coordinator.
     has_changed: bool,
 }
 
@@ -59,8 +54,8 @@ struct WriterRecord {
 }
 
 impl Writers {
-    /// Starts, updates and stops this node's writers of output tables. Returns all their statuses
-    /// if one has changed.
+    /// Starts, updates and stops this node's writers. Returns all their statuses if one has
+    /// changed.
     pub(crate) fn advance(&mut self, ctx: &mut Context) -> Option<BTreeMap<JobId, WriterStatus>> {
         let revision = ctx.state.jobs.revision();
         if self.revision != Some(revision) || self.refresh_at <= ctx.now {
@@ -80,8 +75,7 @@ impl Writers {
         if self.records.is_empty() { None } else { Some(self.refresh_at) }
     }
 
-    /// Starts, updates and stops this node's writers of output tables to match the replicated
-    /// state.
+    /// Starts, updates and stops this node's writers to match the replicated state.
     fn follow(&mut self, ctx: &mut Context) {
         let jobs = ctx.state.jobs.unfinished();
         let wanted = BTreeMap::from_iter(jobs.filter_map(|job| Some((job.id, orders(ctx, job)?))));
@@ -201,8 +195,7 @@ impl WriterRecord {
         is_stuck
     }
 
-    /// Tells the coordinator which inputs of a page of the listing have rows from earlier runs,
-    /// once this node has applied the log entries of all preceding pages.
+    /// Answers a lookup, once this node has applied the log entries of all preceding pages.
     fn answer(&mut self, ctx: &mut Context) {
         let job = self.orders.job;
         let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
@@ -219,7 +212,7 @@ impl WriterRecord {
     }
 }
 
-/// Returns the instructions for writing the output table of `job`, if this node manages that table.
+/// Returns the orders for the writer of `job`, if that writer is on this node.
 fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     let writing = job.writing.as_ref().filter(|writing| !writing.is_closed)?;
     if writing.writer.as_ref() != Some(&ctx.me.node) {
@@ -227,7 +220,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     }
     let listing = job.inputs.listing();
     let goal = if job.cancelled && !job.has_unsealed_rows() {
-        // A cancelled job gets here only once all its computed rows are in Parquet files.
+        // A cancelled job gets here only once all its computed rows are in parts.
         Goal::Abandon
     } else if !job.has_written_all_rows() {
         // The writer keeps accepting parts until the replicated log records that all rows are in
@@ -262,13 +255,13 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     })
 }
 
-/// Returns the committed Parquet files of `job` that are not in its table yet, oldest first.
+/// Returns the committed parts of `job` that are not in its table yet, oldest first.
 fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart> {
     let mut pending = Vec::new();
     for (id, part) in &job.parts {
         let file = match ctx.state.catalog.record(id) {
             Some(record) => ctx.locate_blob(record),
-            // A part that its worker has written to the output directory is not in SDFS.
+            // A part that its worker has written to the destination is not in SDFS.
             None => LocatedBlob { blob: part.file.blob.clone(), holders: Vec::new() },
         };
         pending.push(PendingPart { file, kind: part.kind, sequence: writing.sequences[id] });

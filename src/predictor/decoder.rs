@@ -1,7 +1,4 @@
 //! Decodes image files in this process, or in sandboxes once a file may have crashed a process.
-//!
-//! A *view* is an image that has been resized and cropped to a model's input. An *outcome* is an
-//! image's result row, or the reason why it has none.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -45,7 +42,7 @@ static TOTAL_TIME: AtomicU64 = AtomicU64::new(0);
 /// An image that is ready for the model.
 #[derive(Default)]
 pub struct Prepared {
-    /// The whole image, preprocessed for the job's main model. `None` if only tiles or crops are
+    /// The whole image, preprocessed for the job's first model. `None` if only tiles or crops are
     /// left.
     pub view: Option<Arc<View>>,
     /// The image, preprocessed for each model of `--also` that has not run yet.

@@ -1,8 +1,7 @@
 //! Holds the values of an image's extra columns until they can be appended to its row.
 //!
-//! The row comes from the job's main model. The extra values come from `--metadata`, and from the
-//! models that `--also` runs on the same image. An *outcome* is an image's result row, or the
-//! reason why it has none.
+//! The row comes from the job's first model. The extra values come from `--metadata`, and from the
+//! models that `--also` runs on the same image.
 
 use dlc_image::metadata::FileMetadata;
 use dlc_model::postprocess::{detection, extras};
@@ -23,7 +22,7 @@ pub(crate) struct ExtraValues {
 }
 
 impl ExtraValues {
-    /// Adds these values to the row of the job's main model in `outcome`. An error stays as it is.
+    /// Adds these values to the row of the job's first model in `outcome`. An error stays as it is.
     pub(crate) fn complete(mut self, outcome: Outcome, spec: &OutputSpec) -> Outcome {
         let Ok(row) = Record::decode(&outcome) else { return outcome };
         // The job's list of columns comes from a client, so it may not match the models. Values

@@ -1,5 +1,5 @@
 //! The *feed*: the bounded queue through which images get from the decoder to the model. Each
-//! `Pass`, one run of a model over a set of images, has its own feed.
+//! `Pass` has its own feed.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -32,18 +32,18 @@
 //!              └──► Lookahead
 //! ```
 //!
-//! All stages work at once: pooled threads decode while the *runners*, the sandboxed processes of
-//! the model, compute. [`Predictor`] connects the stages for files in memory. A caller that streams
-//! its files, and can retry them on other machines, drives each [`Pass`] (one attempt at a set of
-//! images) itself. It keeps the model busy between passes with a [`Lookahead`].
+//! All stages work at once: pooled threads decode while the runners compute. [`Predictor`] connects
+//! the stages for files in memory. A caller that streams its files, and can retry them on other
+//! machines, drives each [`Pass`] itself. It keeps the model busy between passes with a
+//! [`Lookahead`].
 //!
 //! With `--tile` or `--each-box`, an image also has [`regions`]: its tiles, or the crops of its
 //! boxes. There may be very many, so a pass can stop between two regions, and leave the rest of the
 //! image to a later pass.
 //!
-//! `--also` adds extra models to the main model, with which they form a *bundle*. They get their
-//! [`views`], the resized and cropped inputs, from the same decoded image. They run on each batch
-//! before the main model does, and their results wait as [`extra_values`] for its rows.
+//! `--also` adds extra models to the first model. They get their [`views`] from the same decoded
+//! image. They run on each batch before the first model does, and their results wait as
+//! [`extra_values`] for its rows.
 //!
 //! # Failures
 //!

@@ -1,7 +1,5 @@
 //! Images that are decoded during one pass for a later pass, so that the model does not wait for
 //! the first batch of each pass.
-//!
-//! A *pass* is one attempt to run a model over a set of images.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,4 @@
 //! A loaded model, and how one batch of images becomes rows.
-//!
-//! A *runner* is a sandboxed subprocess that executes a model. A *view* is an image that has been
-//! resized and cropped to a model's input. A *manifest* is the TOML file that describes a model.
 
 mod bundle;
 
@@ -110,7 +107,7 @@ pub(crate) struct FailedBatch {
     pub(crate) error: BatchError,
 }
 
-/// A model whose *runners*, the sandboxed processes that execute it, have started.
+/// A model whose runners have started.
 pub struct LoadedModel {
     /// The interface to the subprocesses that execute the model.
     pub backend: Arc<dyn Backend>,
@@ -197,8 +194,8 @@ impl LoadedModel {
         })
     }
 
-    /// Returns the busy time so far of the main model, including `--each-box`, followed by the busy
-    /// time of each model of `--also`.
+    /// Returns the busy time so far of the first model, including `--each-box`, followed by the
+    /// busy time of each model of `--also`.
     pub(crate) fn busy_times(&self) -> Vec<Duration> {
         let second = self.each_box.as_ref().map_or(Duration::ZERO, |second| second.own_busy_time());
         let mut times = vec![self.own_busy_time() + second];

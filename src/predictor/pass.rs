@@ -1,10 +1,4 @@
 //! Runs a model over some images, batch by batch as they are decoded.
-//!
-//! The *first model* is the job's main model, and the *extra models* are those that `--also` runs
-//! on the same images. A *runner* is a sandboxed subprocess that executes a model. A *view* is an
-//! image that has been resized and cropped to a model's input. *Regions* are an image's tiles, or
-//! the crops of its detected boxes. An *outcome* is an image's result row, or the reason why it has
-//! none.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -82,7 +76,7 @@ pub struct PassResult {
     pub times: PassTimes,
 }
 
-/// The time that one run of a model over a set of images has spent in each stage.
+/// The time that one pass has spent in each stage.
 #[derive(Default)]
 pub struct PassTimes {
     /// The time spent decoding this pass's images, perhaps during earlier passes, summed over
@@ -90,7 +84,7 @@ pub struct PassTimes {
     own_decoding: Duration,
     /// The time spent decoding while this pass ran, perhaps for later passes, summed over threads.
     concurrent_decoding: Duration,
-    /// The busy time of the main model, followed by the busy time of each model of `--also`.
+    /// The busy time of the first model, followed by the busy time of each model of `--also`.
     inference: Vec<Duration>,
     /// The time from the creation of the pass until its last image was queued.
     open_time: Duration,
@@ -331,7 +325,7 @@ impl Pass {
         batch
     }
 
-    /// Runs the main model on the whole images of `batch`, and then processes their tiles and
+    /// Runs the first model on the whole images of `batch`, and then processes their tiles and
     /// crops.
     fn run_first_model(&self, batch: Batch, result: &mut PassResult) {
         let mut regions = Regions::new(&self.model, &self.spec, self.context());
@@ -369,8 +363,8 @@ impl Pass {
         result.add(regions);
     }
 
-    /// Makes the whole row of an image from the main model's `outcome` and the `values` of `--also`
-    /// and `--metadata`.
+    /// Makes the whole row of an image from the first model's `outcome` and the `values` of
+    /// `--also` and `--metadata`.
     fn complete(&self, outcome: Outcome, values: ExtraValues) -> Outcome {
         if let Outcome::Error(reason) = &outcome
             && !self.model.extras.is_empty()

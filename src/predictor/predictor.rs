@@ -1,7 +1,4 @@
 //! Runs a model over image files, and retries after failures until every file has a row.
-//!
-//! A *pass* is one attempt to run a model over a set of images. Its *feed* is the queue of decoded
-//! images. A *runner* is a sandboxed subprocess that executes a model.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;

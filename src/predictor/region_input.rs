@@ -1,4 +1,4 @@
-//! The progress of one image whose *regions* the models see: its tiles, or the crops of its boxes.
+//! The progress of one image whose regions the models see.
 //!
 //! ```text
 //! New ──► Tiles ──► Crops ──► Finished
@@ -7,7 +7,7 @@
 //! A job skips the stage that it does not have, and an error finishes the image at once.
 //!
 //! A detector runs on the tiles or on the whole image. A second model (`--each-box`) runs on the
-//! crop of each detected box. An *outcome* is an image's result row, or the reason why it has none.
+//! crop of each detected box.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use dlc_table::Schema;
 /// about a tenth of this number.
 const UNMERGED_BOXES_MAX: usize = 1 << 20;
 
-/// An image whose tiles or box crops (*regions*) are being computed, with its results so far.
+/// An image whose regions are being computed, with its results so far.
 pub(crate) struct RegionInput {
     /// The encoded file, until it is decoded.
     file: Option<Vec<u8>>,

@@ -1,9 +1,5 @@
 //! Runs the models on the tiles and crops of some images, in short steps.
 //!
-//! A *region* is a tile, or the crop of a detected box. Its *view* is its pixels, resized to the
-//! model's input, and its *outcome* is its result or error. A *runner* is a sandboxed subprocess
-//! that executes a model.
-//!
 //! A step fills one batch for each runner, with the regions of as many images as that takes. An
 //! image is decoded at its full size only when its turn has come, so few are in memory at once.
 
@@ -28,7 +24,7 @@ const STEP_TIME_TARGET: Duration = Duration::from_millis(250);
 /// fill a batch of tiles or crops.
 const OPEN_BYTES_MAX: usize = 256 << 20;
 
-/// Runs the models on the tiles and box crops (*regions*) of one batch of images.
+/// Runs the models on the regions of one batch of images.
 pub(crate) struct Regions<'a> {
     model: &'a LoadedModel,
     spec: &'a RowSpec,

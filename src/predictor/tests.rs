@@ -373,8 +373,8 @@ fn the_model_starts_before_all_images_are_decoded() {
     assert_eq!(running.join().unwrap().outcomes.len(), 5);
 }
 
-/// Returns the manifest of a job that runs the fake model twice: as its main model, and as an extra
-/// model (`--also`) with the column `twin`.
+/// Returns the manifest of a job that runs the fake model twice: as its first model, and as an
+/// extra model (`--also`) with the column `twin`.
 fn bundle() -> Manifest {
     let extras = vec![ExtraModel { column: "twin".into(), offset: 0, manifest: manifest() }];
     let bundle =

@@ -1,5 +1,5 @@
-//! Decodes one file into a *view* for each model: the image, resized and cropped to the model's
-//! input. If the file suits only some of the models, the error names a model that refuses it.
+//! Decodes one file into a view for each model. If the file suits only some of the models, the
+//! error names a model that refuses it.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use dlc_image::{InputImage, InputSpec, View};
 /// Specifies how a job decodes and preprocesses each image file.
 #[derive(Clone)]
 pub struct DecodeSpec {
-    /// The preprocessing of the whole image for each model, in order. The job's main model is left
+    /// The preprocessing of the whole image for each model, in order. The job's first model is left
     /// out if it runs on tiles.
     pub(crate) views: Arc<[ViewSpec]>,
-    /// Whether the job's main model runs on tiles.
+    /// Whether the job's first model runs on tiles.
     pub(crate) is_tiled: bool,
     /// Whether the metadata of the file is read.
     pub(crate) has_metadata: bool,

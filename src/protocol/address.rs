@@ -1,5 +1,4 @@
-//! The addresses of *roots* (the directories of datasets), *shares* (the directories that a node
-//! may read) and *destinations* (the directories of result tables).
+//! The addresses of roots, shares and destinations.
 //!
 //! Addresses are compared as text. So each has one *normalized* form: an absolute path or
 //! `s3://BUCKET/PREFIX`, without `.`, `..` or a trailing slash.

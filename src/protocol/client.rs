@@ -1,11 +1,5 @@
 //! The requests that a client (`dlc`, or a node's console) sends to a node, and the replies.
 //!
-//! A *blob* is the content of one version of an SDFS file, and the *catalog* is the replicated list
-//! of all files. A *destination* is the directory or bucket prefix of a job's output table (`--out
-//! DIR/`). A *part* is one Parquet file of the table. A *share* is a directory or bucket prefix
-//! that a node may read (`--share`). To *publish* a model is to register it in the cluster under a
-//! name. The command `rebuild` recovers a cluster that has permanently lost its quorum.
-//!
 //! Requests are grouped by the component that serves them. Each handler matches its group without a
 //! wildcard, so the compiler reports a missing case.
 
@@ -37,7 +31,7 @@ use crate::types::{
     ModelName, NodeId, RequestId, ServerId, Term, Version,
 };
 
-/// The number of bytes of a Parquet file that one request reads.
+/// The number of bytes of a part that one request reads.
 pub const PART_CHUNK_MAX: u64 = 8 << 20;
 
 /// Serves the requests of an in-process client, which needs no connection.
@@ -114,18 +108,18 @@ pub enum ConnectionRequest {
     },
     /// Returns the address of this node's web server.
     Dashboard,
-    /// Lists the Parquet files in this output directory, which must be writable for the node.
+    /// Lists the parts in this destination, which must be writable for the node.
     ListParts(String),
-    /// Returns the commits of the Hugging Face models with which the table in this output directory
-    /// was computed.
+    /// Returns the commits of the Hugging Face models with which the table in this destination was
+    /// computed.
     TableCommits(String),
-    /// Reads up to [`PART_CHUNK_MAX`] bytes of a Parquet file.
+    /// Reads up to [`PART_CHUNK_MAX`] bytes of a part.
     ReadPart {
-        /// The directory or prefix that holds the table.
+        /// The destination.
         root: String,
-        /// The Parquet file to read.
+        /// The part to read.
         name: PartName,
-        /// The byte offset to read from, within the Parquet file.
+        /// The byte offset to read from, within the part.
         offset: u64,
     },
 }
@@ -250,31 +244,30 @@ pub enum ReadRequest {
     Devices,
     /// Lists the nodes whose sandbox is off.
     UnconfinedNodes,
-    /// Returns the rows of a job that are in the Raft log and not in a Parquet file yet, one page
-    /// at a time.
+    /// Returns the logged rows of a job that are not sealed yet, a limited number at a time.
     UnsealedRows {
         /// The job whose rows are wanted.
         job: JobId,
         /// The index of the first input to consider.
         from: u32,
     },
-    /// Lists the Parquet files of a job in order, [`LOCATED_MAX`] at a time.
+    /// Lists the parts of a job in order, [`LOCATED_MAX`] at a time.
     StoredParts {
-        /// The job whose Parquet files are wanted.
+        /// The job whose parts are wanted.
         job: JobId,
         /// The last name of the previous reply.
         after: Option<FileName>,
     },
-    /// Lists the members that have unwritten rows of a job in memory.
+    /// Lists the members that hold rows of a job.
     RowHolders(JobId),
-    /// Lists those Parquet files of a job that have no live replica.
+    /// Lists those parts of a job that have no live replica.
     LostParts(JobId),
     /// Describes one job. Refused if the job is stuck because no node can load its model.
     Progress(JobId),
-    /// Checks a dataset without submitting a job. Refused if it has no inputs, or no node may read
-    /// it (`--share`).
+    /// Checks a dataset without submitting a job. Refused if it has no inputs, or is in no node's
+    /// shares.
     CheckDataset(String),
-    /// Lists the members that may write to this output directory. Refused if there is none.
+    /// Lists the members that may write to this destination. Refused if there is none.
     Writers(String),
 }
 
@@ -415,7 +408,7 @@ pub struct StoredVersion {
 pub struct ShardReplicas {
     /// The replicas that the catalog lists, with their sizes in bytes.
     pub replicas: Vec<(BlobId, u64)>,
-    /// The number of replicas that the catalog does not list.
+    /// The number of orphans.
     pub orphaned: u64,
 }
 
@@ -435,8 +428,8 @@ pub struct Verified {
     pub replicas: u64,
     /// The total size of the replicas that were read, in bytes.
     pub bytes: u64,
-    /// The number of replicas that the catalog does not list. They belong to unfinished or
-    /// abandoned uploads, and are garbage-collected automatically.
+    /// The number of orphans. They belong to unfinished or abandoned uploads, and are
+    /// garbage-collected automatically.
     pub orphaned: u64,
 }
 
@@ -537,12 +530,12 @@ pub struct JobInfo {
     pub skipped: u64,
     /// Why the job has failed, or why it waits. Always set for a job that makes no progress.
     pub problem: Option<String>,
-    /// The accuracy of the rows in committed Parquet files, if the dataset has labels.
+    /// The accuracy of the sealed rows, if the dataset has labels.
     pub accuracy: Option<Accuracy>,
     /// The inputs so far whose rows have caused a warning. An input that is computed twice counts
     /// twice.
     pub warnings: Tally,
-    /// The output directory and the progress of the table, for a job with `--out DIR/`.
+    /// The destination and the progress of the table, for a job with `--out DIR/`.
     pub parts: Option<(PartsSpec, PartsProgress)>,
 }
 
@@ -608,7 +601,7 @@ pub struct JobSummary {
     /// The arithmetic of each node.
     pub choices: ArithmeticChoices,
     /// Whether the failure of a single node could lose some of the job's rows: they are being
-    /// computed, are only in a worker's memory, or wait to be moved into the output table.
+    /// computed, are held, or wait to be moved into the table.
     pub has_unstored_rows: bool,
     /// The job's error rows and skipped files, by cause. Only the reply to
     /// [`ReadRequest::Progress`] has them.
@@ -785,11 +778,10 @@ pub enum Reply {
     UnconfinedNodes(Vec<NodeId>),
     /// Reply to `UnsealedRows` and `HeldRows`: the rows in input order; empty after the last row.
     Rows(Vec<Row>),
-    /// Reply to `StoredParts` and `LostParts`: the names of the Parquet files; empty after the last
-    /// file.
+    /// Reply to `StoredParts` and `LostParts`: the names of the parts; empty after the last file.
     StoredParts(Vec<FileName>),
-    /// Reply to `RowHolders`: each member's address, with the index range and the number of the
-    /// rows in its memory.
+    /// Reply to `RowHolders`: each member's address, with the index range and the number of its
+    /// held rows.
     RowHolders(Vec<(SocketAddr, RowSpan)>),
     /// The request failed.
     Refused(Refusal),

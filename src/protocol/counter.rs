@@ -1,7 +1,4 @@
 //! The counters and gauges that a node reports to `stats` and `/metrics`.
-//!
-//! A *view* is one node's list of the live members. A *blob* is the content of one version of an
-//! SDFS file.
 
 use serde::{Deserialize, Serialize};
 

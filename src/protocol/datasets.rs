@@ -24,7 +24,7 @@ pub const TEMPORARY_TTL: Duration = Duration::from_secs(30);
 /// How often a client renews its temporary dataset. Several renewals in a row may get lost.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Identifies one run of `upload_data`.
+/// Identifies one invocation of `upload_data`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatasetUpload {
     /// The dataset that the upload creates or replaces.

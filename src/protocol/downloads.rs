@@ -1,7 +1,7 @@
 //! How the state machine of a node drives its downloader. These types never leave the node.
 //!
-//! A node downloads the URLs of its [lease](crate::leases), the inputs that the coordinator has
-//! reserved for it. It does so before they are assigned to tasks, so no task waits for a server.
+//! A node downloads the URLs of its [lease](crate::leases) before they are assigned to tasks, so no
+//! task waits for a server.
 
 use std::sync::Arc;
 

@@ -100,11 +100,11 @@ pub enum Failpoint {
     /// The failure of an input counts against it although the whole source is down. This violates
     /// the guarantee P19 (every job ends, or says why not).
     OutageBlamedOnInputs,
-    /// A writer publishes a part without checking that it still has the lease. This violates the
-    /// guarantee P20 (one table).
-    DeposedWriterPublishes,
-    /// A writer renames a worker's part without checking that it still has the lease. This violates
+    /// A writer publishes a part without checking that it still has the table lease. This violates
     /// the guarantee P20 (one table).
+    DeposedWriterPublishes,
+    /// A writer renames a worker's part without checking that it still has the table lease. This
+    /// violates the guarantee P20 (one table).
     RenameAfterLeaseLost,
     /// A part is rewritten under its old name, so a reader that has listed it misses rows. This
     /// violates the guarantee P20 (one table).
@@ -120,8 +120,8 @@ pub enum Failpoint {
     SupersededPartKept,
     /// A part is committed a second time. This violates the guarantee P7 (exactly once).
     PartCommittedTwice,
-    /// A job writes the manifest that marks its table as complete before all its rows are in
-    /// Parquet files. This violates the guarantee P20 (one table).
+    /// A job writes the manifest that marks its table as complete before all its rows are in parts.
+    /// This violates the guarantee P20 (one table).
     ManifestBeforeParts,
     /// A rerun leaves an input's old row in the table beside its new row. This violates the
     /// guarantee P20 (one table).

@@ -11,8 +11,7 @@ const DETECTED_COMPRESSIONS: [&str; 4] = ["bz2", "lz4", "lzma", "xz"];
 /// The extensions of the compressions that have no signature, so that only the name shows them.
 const UNMARKED_COMPRESSIONS: [&str; 3] = ["br", "deflate", "snappy"];
 
-/// How the selected files hold the inputs. In all formats but `Images`, each file is a *shard*,
-/// which holds or lists many images.
+/// How the selected files hold the inputs. In all formats but `Images`, each file is a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Format {
     /// Each file is an image.
@@ -125,7 +124,7 @@ pub fn has_image_extension(path: &Path) -> bool {
 }
 
 /// Returns a glob for the files with the extension of `path`, such as `*.tar.gz` for `a.tar.gz`.
-/// Both are relative to the dataset's directory.
+/// Both are relative to the root.
 pub fn glob_like(path: &str) -> String {
     let directories = if path.contains('/') { "**/" } else { "" };
     let mut endings = path.rmatch_indices('.').map(|(dot, _)| &path[dot..]);

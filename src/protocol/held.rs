@@ -1,10 +1,5 @@
 //! *Held rows*, which stay on the worker that has computed them until that worker writes them as a
-//! Parquet file (a *part*).
-//!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). The
-//! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
-//! whose number (*epoch*) rises with each acquisition. To *stage* a part is to store it in the
-//! destination under a temporary name.
+//! [part](crate::parts).
 //!
 //! ```text
 //! coordinator ── Assign: compute these inputs, and hold their rows ► a worker
@@ -34,15 +29,15 @@ use crate::results::{LoggedPart, PartKind, Row, count_errors};
 use crate::sdfs::{LocatedBlob, Placement, UploadedFile};
 use crate::types::{BlobId, FileName, JobId, WallTime};
 
-/// A Parquet file is full once it has this many rows.
+/// A part is full once it has this many rows.
 pub const PART_ROWS: u64 = 100_000;
-/// A Parquet file is full once its rows take this many bytes in memory.
+/// A part is full once its rows take this many bytes in memory.
 pub const PART_BYTES: u64 = 40 << 20;
 /// The memory budget for the rows of one task, in bytes. A task that has reached it begins no
 /// further batch, and leaves its other inputs to a later task.
 pub const TASK_ROW_BYTES_MAX: usize = 64 << 20;
 
-/// Returns whether a Parquet file with this many `rows`, which take `bytes` in memory, is full.
+/// Returns whether a part with this many `rows`, which take `bytes` in memory, is full.
 pub fn is_full(rows: u64, bytes: u64) -> bool {
     rows >= PART_ROWS || bytes >= PART_BYTES
 }
@@ -52,11 +47,11 @@ pub fn is_full(rows: u64, bytes: u64) -> bool {
 pub struct RowHead {
     /// The index of the input in its job.
     pub index: u32,
-    /// The input's path, relative to the dataset's directory or prefix.
+    /// The input's path, relative to the root.
     pub file: String,
     /// The input's ground-truth label, if it has a label.
     pub truth: Option<String>,
-    /// The encoded values that the job copies from its dataset. See [`Row::kept`].
+    /// The encoded kept values. See [`Row::kept`].
     pub kept: Option<RowBytes>,
     /// Identifies the input and its row across the jobs that write to one table. `None` without
     /// `--out DIR/`.
@@ -75,8 +70,7 @@ impl RowHead {
     }
 }
 
-/// Tells a worker to keep the rows of a task in memory until it writes them itself, instead of
-/// reporting their values.
+/// Tells a worker to hold the rows of a task, instead of reporting their values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HoldOrder {
     /// When the job was submitted. This tells the job apart from another that gets the same id
@@ -87,7 +81,7 @@ pub struct HoldOrder {
     pub drop_count: u32,
 }
 
-/// The parameters that determine the schema and the metadata of a job's Parquet files.
+/// The parameters that determine the schema and the metadata of a job's parts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartFormat {
     /// The model that has computed the rows.
@@ -96,29 +90,29 @@ pub struct PartFormat {
     pub model_record: Option<Box<ModelRecord>>,
     /// The columns of the rows.
     pub output: OutputSpec,
-    /// The further metadata that Parquet files need if the job has `--out DIR/`.
+    /// The further metadata that parts need if the job has `--out DIR/`.
     pub table: Option<TableFormat>,
 }
 
-/// The metadata that a worker needs, besides the rows, to write a Parquet file of an output table.
+/// The metadata that a worker needs, besides the rows, to write a part of a table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TableFormat {
     /// The column of the dataset that has the inputs.
     pub input_column: Option<String>,
-    /// The length of the model's embeddings, for a Parquet file that has only error rows.
+    /// The length of the model's embeddings, for a part that has only error rows.
     pub embedding_length: Option<u32>,
 }
 
-/// Tells a worker to write rows that it has in memory as one Parquet file.
+/// Tells a worker to write held rows as one part.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartOrder {
     /// The job that the rows belong to.
     pub job: JobId,
-    /// Identifies the order and its Parquet file. Later orders have higher ids.
+    /// Identifies the order and its part. Later orders have higher ids.
     pub id: BlobId,
-    /// The name that the Parquet file has if it is in SDFS.
+    /// The name that the part has if it is in SDFS.
     pub name: FileName,
-    /// The inputs whose rows the Parquet file must have, in order.
+    /// The inputs whose rows the part must have, in order.
     pub inputs: Vec<Range<u32>>,
     /// The inputs that may have error rows, because the coordinator has accepted their errors.
     pub errors: Vec<Range<u32>>,
@@ -126,7 +120,7 @@ pub struct PartOrder {
     pub format: PartFormat,
     /// The file that names the labels: the job's zero-shot labels, or else its model's manifest.
     pub labels: Option<LocatedBlob>,
-    /// Where the Parquet file goes.
+    /// Where the part goes.
     pub target: PartTarget,
     /// Whether the job was cancelled or has failed. Encoding then has a time limit, and goes ahead
     /// even if the names of the labels cannot be read.
@@ -134,8 +128,8 @@ pub struct PartOrder {
 }
 
 impl PartOrder {
-    /// Returns the Raft log's record of the Parquet file that this order asked for, which has these
-    /// `rows` and is stored as `file`.
+    /// Returns the Raft log's record of the part that this order asked for, which has these `rows`
+    /// and is stored as `file`.
     pub fn record(&self, rows: &[Row], file: UploadedFile, kind: PartKind) -> LoggedPart {
         LoggedPart {
             job: self.job,
@@ -148,25 +142,23 @@ impl PartOrder {
     }
 }
 
-/// Where a worker stores a Parquet file.
+/// Where a worker stores a part.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PartTarget {
-    /// In the job's output directory, under a temporary name until the table writer renames the
-    /// Parquet file.
+    /// In the destination, as a staged part.
     Destination(StagingArea),
     /// In SDFS, on these nodes.
     Sdfs(Placement),
 }
 
-/// An output directory in which workers may store Parquet files under temporary names, because the
-/// node that manages the table is ready to rename them.
+/// A destination in which workers may stage parts, because the writer is ready to rename them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StagingArea {
     /// The directory or S3 prefix of the table: [`PartsSpec::root`](crate::parts::PartsSpec::root).
     pub root: String,
-    /// The random id of the job, which the table's lease file must contain.
+    /// The random id of the job, which the lease file must contain.
     pub run: RunId,
-    /// The number of the table's current lease file.
+    /// The epoch of the current table lease.
     pub epoch: u32,
 }
 
@@ -177,11 +169,11 @@ pub struct PartReport {
     pub job: JobId,
     /// The id of the order that this report answers.
     pub id: BlobId,
-    /// The stored Parquet file or the failure, or `None` while the worker is still writing.
+    /// The stored part or the failure, or `None` while the worker is still writing.
     pub result: Option<Result<LoggedPart, PartFailure>>,
 }
 
-/// Why a [`PartOrder`] has led to no Parquet file.
+/// Why a [`PartOrder`] has led to no part.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PartFailure {
     /// The rows of these inputs are lost, because their worker has restarted or does not answer.
@@ -189,7 +181,7 @@ pub enum PartFailure {
     /// The rows do not fit their columns, or encoding them has exceeded the time limit for a
     /// cancelled job.
     Encoding(String),
-    /// The worker cannot write to the output directory.
+    /// The worker cannot write to the destination.
     Destination(String),
     /// SDFS accepts no file at the moment, from any node.
     Placement(String),

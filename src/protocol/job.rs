@@ -13,7 +13,7 @@ use crate::parts::PartsSpec;
 use crate::stored::since;
 use crate::types::{Digest, FileName};
 
-/// A job runs at most this many models with `--also`, in addition to its main model.
+/// A job runs at most this many models with `--also`, in addition to its first model.
 pub const EXTRA_MODELS_MAX: usize = 8;
 
 /// The parameters of a job.
@@ -46,8 +46,8 @@ pub struct JobSpec {
     /// Whether the job was submitted to release 0.2. A node refuses a data directory that still
     /// has the results of such a job.
     pub is_from_v2: bool,
-    /// What the job's Parquet files record about its first model. It is `None` for a job of release
-    /// 0.3, and if the client could not read the model's manifest.
+    /// What the job's parts record about its first model. It is `None` for a job of release 0.3,
+    /// and if the client could not read the model's manifest.
     #[serde(deserialize_with = "since::<4, _, _>")]
     pub model_record: Option<Box<ModelRecord>>,
 }
@@ -66,8 +66,7 @@ pub struct IdempotencyKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SourceSpec {
     /// The SDFS files that [`JobSpec::dataset`] names: an uploaded dataset, or a pattern. The
-    /// coordinator changes this to [`SourceSpec::Share`] if a member may read that path in place
-    /// (`--share`).
+    /// coordinator changes this to [`SourceSpec::Share`] if a member has that path in its shares.
     Sdfs,
     /// The path or address [`JobSpec::dataset`], which the nodes read in place.
     Share,
@@ -79,9 +78,9 @@ pub enum SourceSpec {
 /// Where the rows of a job go.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkSpec {
-    /// Into Parquet files in SDFS: see [`results`](crate::results).
+    /// Into parts in SDFS: see [`results`](crate::results).
     Sdfs,
-    /// Into the Parquet files of a table in an output directory: see [`parts`](crate::parts).
+    /// Into the parts of a table in a destination: see [`parts`](crate::parts).
     Parts(Box<PartsSpec>),
 }
 
@@ -102,7 +101,7 @@ pub struct OutputSpec {
     /// The outputs of the model from which the rows are made. If empty, they are chosen by the role
     /// (scores, embedding, boxes, ...) that the model's manifest gives each output.
     pub outputs: Vec<SelectedOutput>,
-    /// The columns that are copied from the dataset.
+    /// The kept columns.
     pub kept: Vec<KeptColumn>,
     /// An SDFS file with the linear head for zero-shot labels, which is too large for the log.
     pub parameters: Option<FileRef>,
@@ -143,7 +142,7 @@ impl BoxField {
     }
 }
 
-/// The struct column of an *extra model*, which `--also` runs beside the first model of a job.
+/// The struct column of an extra model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtraColumn {
     /// The name of the column.
@@ -170,7 +169,7 @@ pub struct Tiling {
 /// How the images of a job are decoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Decoding {
-    /// The resolution at which images are decoded for the job's main model.
+    /// The resolution at which images are decoded for the job's first model.
     pub scale: DecodingScale,
     /// Whether the decoder also reads the metadata of each file.
     pub has_metadata: bool,
@@ -238,7 +237,7 @@ impl JobSpec {
         if let SourceSpec::Temporary(name) = &self.source { Some(name) } else { None }
     }
 
-    /// Returns the output directory and its settings, if the job has `--out DIR/`.
+    /// Returns the destination and its settings, if the job has `--out DIR/`.
     pub fn parts(&self) -> Option<&PartsSpec> {
         if let SinkSpec::Parts(parts) = &self.sink { Some(parts) } else { None }
     }

@@ -26,8 +26,8 @@ pub enum JsonKind {
     Settings,
     /// A tokenizer. SigLIP 2 has 256,000 tokens, and 580,000 pairs of them.
     Tokenizer,
-    /// The manifest or the lease of a table. The manifest's list `parts` has no bound, so the
-    /// parsed type must skip it without buffering it.
+    /// A table's manifest or lease file. The manifest's list `parts` has no bound, so the parsed
+    /// type must skip it without buffering it.
     Table,
     /// The body of an HTTP request or response, or a message of a subprocess.
     Message,

@@ -1,9 +1,8 @@
 //! *Kept columns*: the columns that a job copies from its dataset into its rows (`--keep`).
 //!
-//! No node sees all shards before the first row is computed. So each page of the dataset's listing
-//! reports the types that it has found, and the log [widens](widen) the job's types. The encoding
-//! of a kept value does not depend on the width or the unit of its type, and is converted only when
-//! a table is written.
+//! No node sees all shards before the first row is computed. So each page reports the types that it
+//! has found, and the log [widens](widen) the job's types. The encoding of a kept value does not
+//! depend on the width or the unit of its type, and is converted only when a table is written.
 //!
 //! A wider type can make an earlier value much larger: a list of nulls is small, until another row
 //! shows that its elements are structs with many fields. So a column also records the length of its
@@ -26,8 +25,8 @@ const TYPE_CHARS_MAX: usize = 120;
 /// arrays), which take about 32 MiB.
 pub const SLOTS_MAX: usize = 1 << 21;
 
-/// A column that a job copies from its dataset into its rows. It comes from a column of a table, a
-/// partition column, or the members of a tar archive with one extension.
+/// A kept column. It comes from a column of a table, a partition column, or the members of a tar
+/// archive with one extension.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptColumn {
     /// The name of the column in the dataset.
@@ -39,8 +38,8 @@ pub struct KeptColumn {
     pub extent: Option<Extent>,
 }
 
-/// Why a file's values do not fit the type of a column that `--keep` copies. The message is printed
-/// after the file's name.
+/// Why a file's values do not fit the type of a kept column. The message is printed after the
+/// file's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TypeConflict {
     /// No type holds the values of the column in two files exactly.

@@ -1,10 +1,5 @@
 //! Leases, which say which node owns which inputs of a job.
 //!
-//! A *shard* is a file with many inputs, such as a tar archive. A *page* is one batch of the
-//! dataset's listing. A job with `--out DIR/` is one *run* of that output table. Each of its rows
-//! has an *identity*, by which later runs recognize the input, and which includes the row's number
-//! (*serial*).
-//!
 //! ```text
 //! coordinator ── Lease: you own these inputs, and no others ──► a node, which reads and
 //!             ◄── WorkerReport: these inputs are ready ─────────  downloads ahead
@@ -81,21 +76,19 @@ impl Input {
     }
 }
 
-/// The values from which a job derives the identifiers of its rows in its output table.
+/// The values from which a run derives the identities of its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableRun {
-    /// The number of the job's first lock file in the output table, from which the numbers of new
-    /// rows are derived.
+    /// The epoch of the run's first table lease, from which the serials of new rows are derived.
     pub first_epoch: u32,
-    /// The index of the dataset's directory among the directories that the table has rows from. It
-    /// is `None` if the inputs' identities contain this index already, because the lookup of their
-    /// earlier rows has added it.
+    /// The index of the run's root among the table's roots. It is `None` if the lookup has added
+    /// this index to the inputs' identities already.
     pub root_index: Option<u64>,
 }
 
 impl TableRun {
-    /// Completes the identifier that the listing has given the input with this `index`, by adding
-    /// its dataset directory and its row number in the table.
+    /// Completes the identity that the listing has given the input with this `index`, by adding its
+    /// root and its serial.
     pub fn identify(self, listed: Identity, index: u32) -> Identity {
         let identity = self.root_index.map_or(listed, |root| listed.below_root(root));
         if !identity.lacks_serial() {
@@ -131,7 +124,7 @@ pub struct LeaseUpdate {
     pub reads: Vec<LeasedRead>,
 }
 
-/// Tells a node how to use a range of a shard that it has read into memory, and now owns.
+/// Tells a node how to use a section that it has read into memory, and now owns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeasedRead {
     /// The Raft log has assigned indexes to the inputs of the range. The node takes both their
@@ -141,8 +134,7 @@ pub enum LeasedRead {
         read: ReadId,
         /// The indexes of the inputs, in the order of the shard.
         inputs: Range<u32>,
-        /// The values from which the node derives each row's identifier in the output table, if the
-        /// job has `--out DIR/`.
+        /// The values from which the node derives each row's identity, if the job has `--out DIR/`.
         run: Option<TableRun>,
     },
     /// The inputs of the range are listed in a file in SDFS, and the coordinator sends their

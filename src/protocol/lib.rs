@@ -21,12 +21,12 @@
 //! | [`input_set`] | sets of inputs, as ranges of their indexes |
 //! | [`task`] | a task as a node runs it |
 //! | [`publication`] | the commands that keep a model's files while it is being published |
-//! | [`address`] | the paths, S3 addresses and URLs of dataset, shared and output directories |
+//! | [`address`] | the paths, S3 addresses and URLs of roots, shares and destinations |
 //! | [`listing`] | inputs that nodes read in place, from a shared directory |
-//! | [`kept`] | the columns that a job copies from its dataset, and how their types are unified |
+//! | [`kept`] | kept columns, and how their types are unified |
 //! | [`downloads`] | the URLs of a list, which nodes download ahead of their tasks |
 //! | [`results`] | how the rows of a job are stored in SDFS |
-//! | [`parts`] | jobs whose rows the cluster writes as Parquet parts |
+//! | [`parts`] | jobs whose rows the cluster writes as parts into a destination |
 //! | [`rate_chart`] | the recent rates and failures that the dashboard draws |
 //! | [`stored`] | the versioned encodings of values in the log and in SDFS |
 //! | [`json`] | the bounded reader of untrusted JSON |

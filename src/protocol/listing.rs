@@ -1,11 +1,5 @@
 //! Inputs that nodes read in place, from a directory or a bucket that their owners have shared.
 //!
-//! A *share* is a directory or bucket prefix that a node may read (`--share`). The *root* is the
-//! directory or bucket prefix of the job's dataset. A *page* is one batch of the dataset's listing.
-//! A *shard* is a file with many inputs, such as a tar archive. *Kept* columns and values are
-//! copied from the dataset into the rows (`--keep`). A job with `--out DIR/` is one *run* of that
-//! output table.
-//!
 //! ```text
 //!               List { after }             page
 //! coordinator ─────────────────► a node ─────────► coordinator ──► SDFS, and one log entry
@@ -42,18 +36,17 @@ use crate::selection::Selection;
 use crate::stored::{Stored, StoredFormat, since};
 use crate::types::{Digest, JobId, Term};
 
-/// Maximum number of inputs in one page of a dataset's listing.
+/// Maximum number of inputs in one page.
 pub const PAGE_INPUTS_MAX: usize = 10_000;
-/// A page of a dataset's listing takes no further file once its keys, paths, labels, copied dataset
-/// values and errors have this many bytes.
+/// A page takes no further file once its keys, paths, labels, kept values and errors have this many
+/// bytes.
 pub const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of shards that one page of a dataset's listing finds.
+/// Maximum number of shards that one page finds.
 pub const PAGE_SHARDS_MAX: usize = 256;
-/// Maximum number of sample files ([`Witness`]) by which a job's nodes verify that they see the
-/// same directory.
+/// Maximum number of a job's witnesses.
 pub const WITNESSES_MAX: usize = 5;
 
-/// A path below a job's dataset directory, with `/` between its components. It need not be UTF-8.
+/// A path below a root, with `/` between its components. It need not be UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RelativePath(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
 
@@ -102,7 +95,7 @@ pub struct ByteRange {
 /// A file as it was listed, or a range of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FilePart {
-    /// The path of the file below the job's dataset directory.
+    /// The path of the file below the root.
     pub path: RelativePath,
     /// The file's size and version when it was listed. If they have changed, the input gets an
     /// error row.
@@ -194,19 +187,19 @@ impl Locator {
 pub struct CursorId(pub u32);
 
 impl CursorId {
-    /// The cursor that walks the dataset's directory.
+    /// The cursor that walks the root.
     pub const ROOT: CursorId = CursorId(0);
 }
 
-/// A place in a dataset's directory or a shard, from which any node can continue listing it. The
-/// default is the start of the root.
+/// A place in a root or a shard, from which any node can continue listing it. The default is the
+/// start of the root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The encoded position, which is opaque to the scheduler.
     #[serde(with = "crate::bytes")]
     pub position: Arc<[u8]>,
-    /// The size of the whole shard in bytes, or 0 for a cursor in the dataset's directory. The
-    /// scheduler uses it to group small shards, so that they are read together.
+    /// The size of the whole shard in bytes, or 0 for a cursor in the root. The scheduler uses it
+    /// to group small shards into a shard batch.
     pub shard_bytes: u64,
     /// Whether the job's table has rows for some members of the shard, so that each member must be
     /// looked up.
@@ -221,8 +214,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Returns the cursor at this `position` in the dataset's directory. A cursor in a shard also
-    /// needs `shard_bytes` to be set.
+    /// Returns the cursor at this `position` in the root. A cursor in a shard also needs
+    /// `shard_bytes` to be set.
     pub fn at(position: Arc<[u8]>) -> Cursor {
         Cursor { position, ..Cursor::default() }
     }
@@ -246,7 +239,7 @@ pub struct ListedFile {
 }
 
 impl ListedFile {
-    /// Describes an input without a true label, copied dataset values or an identity.
+    /// Describes an input without a true label, kept values or an identity.
     pub fn new(key: String, locator: Result<Locator, String>) -> ListedFile {
         ListedFile { key, truth: None, locator, kept: None, identity: None, is_retained: false }
     }
@@ -299,7 +292,7 @@ impl Stored for Vec<ListedFile> {
 /// same directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
-    /// The path of the file below the job's dataset directory.
+    /// The path of the file below the root.
     pub path: RelativePath,
     /// The size and the revision of the file when it was sampled.
     pub stamp: FileStamp,
@@ -308,15 +301,15 @@ pub struct Witness {
     pub digest: Option<Digest>,
 }
 
-/// The directory of a job, or its prefix in a bucket.
+/// The root of a job, and what the job reads there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
     /// An absolute path or `s3://BUCKET/PREFIX`, without `.`, `..` or a trailing slash.
     pub root: Arc<str>,
     /// What is read below the root.
     pub selection: Arc<Selection>,
-    /// The sample files by which nodes verify that they have the same directory. `None` until the
-    /// first page is committed, and empty if no file of that page could be read.
+    /// The root's witnesses. `None` until the first page is committed, and empty if no file of that
+    /// page could be read.
     pub witnesses: Option<Vec<Witness>>,
 }
 
@@ -332,16 +325,16 @@ impl Source {
 /// in "cannot open /data: permission denied".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Access {
-    /// The node has the directory that was listed, as its sample files show.
+    /// The node has the directory that was listed, as its witnesses show.
     Ready,
-    /// The sample files that identify the directory are missing or have changed. The path might
-    /// lead to a different directory on this node, so the node is not asked to list it until it has
-    /// read one of the job's inputs successfully.
+    /// The witnesses are missing or have changed. The path might lead to a different directory on
+    /// this node, so the node is not asked to list it until it has read one of the job's inputs
+    /// successfully.
     Unconfirmed(String),
-    /// The root is a readable directory with entries, and no sample files have been chosen to
-    /// identify it yet. Nodes that have the same directory report the same fingerprint.
+    /// The root is a readable directory with entries, and no witnesses have been chosen yet. Nodes
+    /// that have the same directory report the same fingerprint.
     Listable(Digest),
-    /// The dataset is not below a directory that the node may read (`--share`).
+    /// The dataset is in none of the node's shares.
     NotShared,
     /// The root is missing, unreadable or empty, or is not the directory that was listed.
     Unusable(String),
@@ -352,7 +345,7 @@ pub enum Access {
     Broken(String),
 }
 
-/// Identifies one read of a range of a shard within its job.
+/// Identifies one read of a section within its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReadId {
     /// The term of the leader that has ordered the read.
@@ -366,7 +359,7 @@ pub struct ReadId {
 pub struct ListRequest {
     /// The job whose inputs are listed.
     pub job: JobId,
-    /// The job's dataset directory and what it reads there, as the coordinator knows them.
+    /// The job's root and what it reads there, as the coordinator knows them.
     pub source: Source,
     /// The root or the shard to list.
     pub id: CursorId,
@@ -375,8 +368,8 @@ pub struct ListRequest {
     /// The SDFS replicas of the list of inputs, if the client has uploaded one
     /// ([`Selection::uploaded`]).
     pub uploaded: Option<LocatedBlob>,
-    /// If the request recreates a page of the listing that SDFS has lost, the indexes of that
-    /// page's inputs. The reply must have exactly as many inputs.
+    /// If the request recreates a page that SDFS has lost, the indexes of that page's inputs. The
+    /// reply must have exactly as many inputs.
     pub lost_inputs: Option<Range<u32>>,
     /// The id of the [`ShardRead`](crate::splits::ShardRead) that the request carries out, if any.
     pub read: Option<ReadId>,
@@ -402,24 +395,23 @@ pub struct ListedPage {
     pub outage: Option<String>,
 }
 
-/// What one page of a dataset's listing has found, apart from inputs.
+/// What one page has found, apart from inputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
     /// Where the next page begins. `None` at the end of the root or the shard.
     pub next: Option<Cursor>,
-    /// A cursor at the start of each shard that this page of the directory's listing contains.
+    /// A cursor at the start of each shard in this page.
     pub shards: Vec<Cursor>,
     /// The directory entries since the previous page that are not inputs.
     pub skipped: Skipped,
     /// The number of inputs that the coordinator has left out, because they have a row already.
     pub unchanged: u64,
-    /// The ids (serial numbers) of the output table's earlier rows that belong to the inputs and
-    /// shards of the page. A row that no page claims belongs to a vanished input.
+    /// The serials of the earlier rows that the inputs and shards of the page claim. A row that no
+    /// page claims belongs to a vanished input.
     pub claimed: Vec<Range<u64>>,
     /// The facts about the whole dataset. Only the first page of a job has them.
     pub survey: Option<Survey>,
-    /// The types of the copied dataset columns in this page. Empty if they do not widen the job's
-    /// types.
+    /// The types of the kept columns in this page. Empty if they do not widen the job's types.
     pub kept: Vec<KeptColumn>,
     /// For a page of the root, the estimated size of the shards after the page that the job must
     /// read. `None` while the node has not counted them all.
@@ -446,7 +438,7 @@ pub fn scale(value: u64, numerator: u64, denominator: u64) -> Option<u64> {
 /// What the first page of a listing has learned about the whole dataset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// The sample files by which other nodes verify that they have the same directory.
+    /// The root's witnesses.
     pub witnesses: Vec<Witness>,
     /// The number of files that the dataset's table of labels names.
     pub labelled_files: u64,

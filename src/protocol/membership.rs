@@ -1,8 +1,5 @@
 //! Membership messages: SWIM datagrams over UDP, and join, sync and probe requests over TCP.
 //!
-//! A *view* is one node's list of the live members. A *monitor* is a member that pings another
-//! member. A *storage id* identifies a node's data directory.
-//!
 //! Members send datagrams every second, so sender and recipient are identified by short hashes
 //! rather than by name. "SWIM" is Das, Gupta and Motivala, *SWIM: Scalable Weakly-consistent
 //! Infection-style Process Group Membership Protocol*.

@@ -1,7 +1,4 @@
 //! Published models, and their files in SDFS.
-//!
-//! To *publish* a model is to store its files in SDFS and register it under a name, so that jobs
-//! can use it. Its *manifest* is the TOML file that describes it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,8 +36,8 @@ impl ModelKey {
 }
 
 /// The properties of a model that determine its results. They show whether a job uses the same
-/// model as the earlier jobs that wrote its output table. They exclude names, paths, comments and
-/// the exporter's version.
+/// model as the earlier runs of its table. They exclude names, paths, comments and the exporter's
+/// version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelIdentity {
     /// A digest or a short value for each property of the model, under the name that an error about
@@ -56,8 +53,8 @@ pub struct ModelIdentity {
     pub also_commits: BTreeMap<String, HubCommit>,
 }
 
-/// What a Parquet file of results records about the first model of the job that has computed its
-/// rows. The file's metadata has the record as JSON, under the key `dlc.model`.
+/// What a part records about the first model of the job that has computed its rows. The file's
+/// metadata has the record as JSON, under the key `dlc.model`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelRecord {
     /// Determines what `name` and `revision` mean.
@@ -146,8 +143,8 @@ pub enum ModelOrigin {
     Hub(String),
     /// A linear classifier that was trained on another model's embeddings.
     LinearProbe {
-        /// Where the training examples were, for display. Unknown if the probe was published from a
-        /// saved manifest.
+        /// Where the training examples were, for display. Unknown if the linear probe was published
+        /// from a saved manifest.
         trained_on: Option<String>,
     },
     /// A transformers or timm model in the directory at this absolute path, on the machine of the

@@ -129,7 +129,7 @@ impl Skipped {
 /// Everything that a job has listed and has no result for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Omissions {
-    /// The error rows in the job's committed Parquet files.
+    /// The error rows in the job's committed parts.
     pub errors: Tally,
     /// The directory entries that are not inputs, and so have no row.
     pub skipped: Skipped,

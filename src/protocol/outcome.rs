@@ -37,15 +37,14 @@ pub enum Outcome {
     Error(String),
     /// The worker could not read the input, for this reason. The input, the node or the whole
     /// source may be at fault. The coordinator finds out which, and records an `Error` if it is the
-    /// input. In a job with `--out DIR/`, the node that manages the output table decides whether to
-    /// record the error, because it must not replace an earlier result.
+    /// input. In a job with `--out DIR/`, the writer decides whether to record the error, because
+    /// it must not replace an earlier result.
     Unavailable(String),
     /// The worker was not ready for the input, or is still reading it. The coordinator assigns the
     /// input again later, and does not count this as a failure.
     Postponed(String),
     /// No task was needed, because the table keeps its earlier results for this path. The row tells
-    /// the node that manages the table of a new true label or new copied dataset values, or of a
-    /// directory that is now empty.
+    /// the writer of a new true label or new kept values, or of a directory that is now empty.
     Retained,
     /// The worker could not read the input, and knows that no retry would help. The coordinator
     /// treats this like `Unavailable` after the last retry, so the variant is never stored.

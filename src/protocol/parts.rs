@@ -1,10 +1,4 @@
-//! Jobs whose rows the cluster writes as Parquet *parts*, into a directory or a prefix in a bucket.
-//!
-//! That directory or prefix is the *destination*. Its *lease* is a lock file whose number (*epoch*)
-//! rises with each acquisition. To *stage* a part is to store it there under a temporary name. A
-//! *serial* is the number that identifies a row in the table. A *result* is a row that is not an
-//! error. A result is *stale* if it stays in the table although the run could not confirm its
-//! input. *Kept* columns and values are copied from the dataset into the rows (`--keep`).
+//! Jobs whose rows the cluster writes as parts into a destination.
 //!
 //! ```text
 //! workers ── stage their parts ──► the destination ◄── renames them ── the writer
@@ -14,13 +8,12 @@
 //!                                    └── its status, and which inputs have a row already
 //! ```
 //!
-//! Each worker writes the rows that it [holds](crate::held). One node at a time is the *writer* of
-//! a job. It holds the lease of the destination, and only it changes what readers see. A worker
-//! that cannot write to the destination stores its part in SDFS, and the writer copies the part.
+//! Each worker writes the rows that it [holds](crate::held). The writer has the table lease, and
+//! only the writer changes what readers see. A worker that cannot write to the destination stores
+//! its part in SDFS, and the writer copies the part.
 //!
-//! A *run* is one job in the history of a destination. Each row has an [`Identity`], by which a
-//! later run recognizes its input. The crate `dlc-sink` has the writer. Only a node that sees the
-//! client's [`Landmark`] becomes the writer.
+//! Each row has an [`Identity`], by which a later run recognizes its input. The crate `dlc-sink`
+//! has the writer. Only a node that sees the client's [`Landmark`] becomes the writer.
 
 mod identity;
 mod inspection;
@@ -49,14 +42,13 @@ use crate::selection::Format;
 use crate::stored::since;
 use crate::types::{BlobId, Digest, JobId, NodeId};
 
-/// The output directory of a job with `--out DIR/`, and the settings that are compared with earlier
+/// The destination of a job with `--out DIR/`, and the settings that are compared with earlier
 /// runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartsSpec {
     /// The destination: an absolute path or `s3://BUCKET/PREFIX`, normalized like a source's root.
     pub root: String,
-    /// The id that distinguishes this job from all jobs, of any cluster, with the same output
-    /// directory.
+    /// The id that distinguishes this run from all runs, of any cluster, with the same destination.
     pub run: RunId,
     /// The digest of the zero-shot labels, if the job has any. Runs compare this instead of the
     /// labels' embeddings, which differ between CPUs.
@@ -78,10 +70,10 @@ pub struct PartsSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TableChange {
-    /// The job may use another model or other options than the earlier jobs of the table did, as
+    /// The job may use another model or other options than the earlier runs of the table did, as
     /// long as the columns stay the same.
     Model,
-    /// The job may read another dataset than the earlier jobs of the table did.
+    /// The job may read another dataset than the earlier runs of the table did.
     Dataset,
     /// The job may reduce the number of results in the table by more than a tenth.
     Size,
@@ -100,7 +92,7 @@ impl FromStr for TableChange {
     }
 }
 
-/// A random number that identifies a *run*: one job in the history of an output directory.
+/// A random number that identifies a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
@@ -110,47 +102,44 @@ impl fmt::Display for RunId {
     }
 }
 
-/// What a table writer has found in an output directory that it has accepted.
+/// What a writer has found in a destination that it has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
-    /// The number of the job's first lease (lock file) of the table. The files of earlier jobs have
-    /// lower numbers.
+    /// The epoch of the run's first table lease. The files of earlier runs have lower epochs.
     pub first_epoch: u32,
-    /// The hash of the settings of the table's first run, which is in the names of all Parquet
-    /// files of the table.
+    /// The hash of the settings of the table's first run, which is in the names of all parts of the
+    /// table.
     pub tag: SettingsTag,
-    /// The input column and the copied dataset columns of the Parquet parts of earlier runs, if
-    /// there are such parts.
+    /// The input column and the kept columns of the parts of earlier runs, if there are such parts.
     pub earlier_columns: Option<SourceColumns>,
     /// For a job over SDFS files, a bitmap of the files whose earlier row is up to date.
     #[serde(with = "crate::bytes")]
     pub unchanged_files: Arc<[u8]>,
     /// For a job over SDFS files, a bitmap of the files of which only the true label has changed.
     pub retained_files: Vec<u8>,
-    /// For a job over SDFS files, the serial numbers of the earlier rows that belong to its files.
+    /// For a job over SDFS files, the serials of the earlier rows that belong to its files.
     pub claimed: Vec<Range<u64>>,
     /// The format in which earlier runs have read the same dataset. It keeps a stray file from
     /// changing which files of a directory are inputs.
     pub earlier_format: Option<Format>,
-    /// The index of the dataset's directory among the directories that the table has rows from. See
-    /// [`Identity::root_index`].
+    /// The index of the run's root among the table's roots. See [`Identity::root_index`].
     pub root_index: u64,
     /// For a job over SDFS files, the earlier rows that its new rows replace, in input order.
     pub replaced: Vec<ReplacedRows>,
 }
 
 /// A range of inputs whose new rows replace rows of an earlier run. The replaced rows have
-/// consecutive serial numbers (row ids in the output table).
+/// consecutive serials.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedRows {
     /// The indexes that the inputs have once the unchanged files are left out.
     pub inputs: Range<u32>,
-    /// The serial number of the first input's row.
+    /// The serial of the first input's row.
     pub first_serial: u64,
 }
 
 /// The columns of a dataset that a run reads, as its listing has resolved them. Later runs use the
-/// same columns, so that all Parquet files have one schema.
+/// same columns, so that all parts have one schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceColumns {
     /// The column with the inputs. See [`Selection::column`](crate::selection::Selection::column).
@@ -167,12 +156,12 @@ pub struct PartsSummary {
     pub rows: u64,
     /// The number of error rows, which `rows` includes.
     pub errors: u64,
-    /// The digest of the names and sizes of all Parquet files. See [`PartFile::fingerprint`].
+    /// The digest of the names and sizes of all parts. See [`PartFile::fingerprint`].
     pub fingerprint: Digest,
     /// What the run has changed, if it has completed.
     #[serde(default)]
     pub run: Option<Box<RunSummary>>,
-    /// The size of all Parquet files together. It is 0 for a job of release 0.2.
+    /// The size of all parts together. It is 0 for a job of release 0.2.
     #[serde(default)]
     pub bytes: u64,
 }
@@ -236,10 +225,10 @@ impl PartsSummary {
     }
 }
 
-/// A Parquet file, as a listing of its output directory shows it.
+/// A part, as a listing of its destination shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartFile {
-    /// The file name, by which older Parquet parts sort first.
+    /// The file name, by which older parts sort first.
     pub name: PartName,
     /// The size of the file in bytes.
     pub bytes: u64,
@@ -267,7 +256,7 @@ impl PartFile {
 pub struct PartsProgress {
     /// The job's last writer, or `None` until the coordinator has found a node that may write.
     pub writer: Option<NodeId>,
-    /// Whether a table writer has accepted the output directory. No work starts before that.
+    /// Whether a writer has accepted the destination. No work starts before that.
     pub is_open: bool,
     /// The number of inputs skipped so far, because the table has their rows from an earlier run.
     pub unchanged: u64,
@@ -289,79 +278,73 @@ impl PartsProgress {
     }
 }
 
-/// A log entry about the node that manages a job's output table. Only the coordinator proposes it
-/// to the Raft log.
+/// A log entry about a job's writer. Only the coordinator proposes it to the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterEvent {
-    /// This node takes over the management of the output table, with the next generation number.
+    /// This node becomes the writer, with the next generation.
     Assigned(NodeId),
-    /// The output directory is accepted, and the job starts.
+    /// The destination is accepted, and the job starts.
     Opened(Opened),
-    /// These Parquet files are in the table, so their rows are final.
+    /// These parts are in the table, so their rows are final.
     Written(Vec<BlobId>),
     /// Nothing more is written. `None` if a job that was cancelled or has failed leaves no table.
     Closed(Option<PartsSummary>),
-    /// These temporary Parquet files have vanished before they were renamed into the table, so
-    /// their rows must be computed again.
+    /// These staged parts have vanished before they were renamed into the table, so their rows must
+    /// be computed again.
     Lost(Vec<BlobId>),
 }
 
-/// The status of the node that manages a job's output table, which that node includes in its
-/// reports to the coordinator.
+/// The status of a job's writer, which its node includes in its reports to the coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriterStatus {
-    /// The number of this writer's assignment. It rises each time the Raft log assigns a node to
-    /// manage the job's table.
+    /// The generation of this writer.
     pub generation: u32,
-    /// What the table writer has found in the output directory. Reported until the log has recorded
-    /// it.
+    /// What the writer has found in the destination. Reported until the log has recorded it.
     pub opened: Option<Opened>,
-    /// The committed Parquet files that the writer was told to add to the table, and has added.
+    /// The committed parts that the writer was told to add to the table, and has added.
     pub written: Vec<BlobId>,
-    /// The Parquet files that the Raft log has recorded, but that the writer cannot add to the
-    /// table, because the workers' temporary files are gone or unreadable.
+    /// The committed parts that the writer cannot add to the table, because the staged files are
+    /// gone or unreadable.
     pub lost: Vec<BlobId>,
-    /// The number of the table's current lease file, while workers may store their Parquet files in
-    /// the output directory. Otherwise `None`.
+    /// The epoch of the current table lease, while workers may stage their parts. Otherwise `None`.
     pub staging_epoch: Option<u32>,
-    /// How many parts the writer has yet to read or to rewrite in its current pass over the table.
-    /// It is rounded up to one significant digit, so that it seldom changes the status.
+    /// How many parts the writer has yet to read or to rewrite in its current scan of the table. It
+    /// is rounded up to one significant digit, so that it seldom changes the status.
     pub parts_left: usize,
-    /// Whether the table writer is working, waiting, failing or finished.
+    /// Whether the writer is working, waiting, failing or finished.
     pub activity: WriterActivity,
 }
 
-/// What a table writer is doing. A variant's string gives the reason as a full message, without the
-/// name of the node.
+/// What a writer is doing. A variant's string gives the reason as a full message, without the name
+/// of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterActivity {
     /// Nothing is wrong.
     #[default]
     Working,
-    /// The table writer waits for the lease of another run to expire.
+    /// The writer waits for the table lease of another run to expire.
     Waiting(String),
-    /// The storage is overloaded or does not answer. The writer keeps its lease and its state, and
-    /// repeats the access.
+    /// The storage is overloaded or does not answer. The writer keeps its table lease and its
+    /// state, and repeats the access.
     Stalled {
         /// The last error, as a full message.
         reason: String,
         /// Whether the storage has asked for fewer requests, which shows that this node reaches it.
         is_throttled: bool,
     },
-    /// The storage is full, or the writer has lost its lease. The writer begins again with a new
-    /// lease, and another node may do better.
+    /// The storage is full, or the writer has lost its table lease. The writer begins again with a
+    /// new lease, and another node may do better.
     Failing(String),
-    /// This node may not write to the output directory, but another node might.
+    /// This node may not write to the destination, but another node might.
     Denied(String),
-    /// The job must not write to the output directory, from any node. This is final.
+    /// The job must not write to the destination, from any node. This is final.
     Refused(String),
-    /// The table writer has finished. This is final. The table's summary is `None` if a cancelled
-    /// or failed job leaves no table.
+    /// The writer has finished. This is final. The table's summary is `None` if a cancelled or
+    /// failed job leaves no table.
     Closed(Option<PartsSummary>),
 }
 
-/// Asks the node that manages a job's output table which inputs of the listing's next page have a
-/// row from an earlier run.
+/// Asks a job's writer which inputs of the next page have a row from an earlier run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LookupRequest {
     /// The job whose writer is asked.
@@ -406,8 +389,8 @@ pub struct LookupReply {
 pub struct Verdict {
     /// How the input compares with its earlier rows.
     pub state: InputState,
-    /// The serial numbers of the earlier rows that the input keeps or replaces. A row that no input
-    /// claims in this way belongs to a vanished input.
+    /// The serials of the earlier rows that the input keeps or replaces. A row that no input claims
+    /// in this way belongs to a vanished input.
     pub claimed: Range<u64>,
     /// The identity and the name that the input's row must have, if the input is in a shard that
     /// the table knows under another name.
@@ -421,7 +404,7 @@ pub enum InputState {
     /// The row is up to date, so the job leaves the input out.
     Unchanged,
     /// The model's earlier result is still valid. It is copied into a new row with the input's
-    /// current name, true label and `--keep` values.
+    /// current name, true label and kept values.
     Retained,
     /// The input has no earlier row.
     New,

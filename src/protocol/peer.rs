@@ -1,8 +1,5 @@
 //! The preamble of every TCP connection, the messages between members, and the blob transfer
 //! protocol.
-//!
-//! A *blob* is the content of one version of an SDFS file, and the *catalog* is the replicated list
-//! of all files.
 
 use std::fmt;
 use std::net::SocketAddr;

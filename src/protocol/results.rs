@@ -1,11 +1,9 @@
 //! How the results of a job are stored in SDFS.
 //!
-//! A job with `--out DIR/` keeps its rows in that directory (its *destination*) instead, which one
-//! node manages (the *writer*).
+//! A job with `--out DIR/` keeps its rows in its [destination](crate::parts) instead.
 //!
-//! The rows are in immutable Parquet files called *parts*. A part has rows in input order, but the
-//! parts of several workers interleave. The file `JOB.csv` holds the [`ResultSummary`], and is
-//! written last.
+//! The rows are in immutable parts. A part has rows in input order, but the parts of several
+//! workers interleave. The file `JOB.csv` holds the [`ResultSummary`], and is written last.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,18 +20,17 @@ use crate::selection::Selection;
 use crate::stored::{Stored, StoredFormat};
 use crate::types::{FileName, JobId};
 
-/// Returns the SDFS name of one page of the listing of a job's inputs. `number` counts from 0.
+/// Returns the SDFS name of one of a job's pages. `number` counts from 0.
 pub fn page_name(job: JobId, number: u64) -> FileName {
     FileName::for_job_part(job, &format!("inputs-{number:010}"))
 }
 
-/// Returns the prefix of the names of all Parquet files that are the results of `job`.
+/// Returns the prefix of the names of all parts that are the results of `job`.
 pub fn stored_parts_prefix(job: JobId) -> FileName {
     FileName::for_job_part(job, "rows-")
 }
 
-/// The range of input indexes that a Parquet part covers, and its row count. Both are in the part's
-/// name.
+/// The range of input indexes that a part covers, and its row count. Both are in the part's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RowSpan {
     /// The input index of the first row.
@@ -54,14 +51,13 @@ impl RowSpan {
         RowSpan { first: inputs[0].start, last: inputs[inputs.len() - 1].end - 1, rows }
     }
 
-    /// Returns the name of the Parquet file that has these rows of the results of `job`.
+    /// Returns the name of the part that has these rows of the results of `job`.
     pub fn part_name(self, job: JobId) -> FileName {
         let RowSpan { first, last, rows } = self;
         FileName::for_job_part(job, &format!("rows-{first:010}-{last:010}-{rows}.parquet"))
     }
 
-    /// Returns the name of a file that is in SDFS only until the node that manages the output table
-    /// of `job` has read it.
+    /// Returns the name of a file that is in SDFS only until the writer of `job` has read it.
     pub fn pending_name(self, job: JobId) -> FileName {
         FileName::for_job_part(job, &format!("pending-{:010}", self.first))
     }
@@ -92,12 +88,12 @@ pub fn count_errors(rows: &[Row]) -> Tally {
 pub struct Row {
     /// The index of the input in its job.
     pub index: u32,
-    /// The input's path, relative to the dataset's directory or prefix.
+    /// The input's path, relative to the root.
     pub file: String,
     /// The input's ground-truth label when the job began, if it had a label.
     pub truth: Option<String>,
-    /// The encoded values of the columns that the job copies from its dataset
-    /// ([`OutputSpec::kept`](crate::job::OutputSpec::kept)), if there are any.
+    /// The encoded values of the kept columns ([`OutputSpec::kept`](crate::job::OutputSpec::kept)),
+    /// if there are any.
     pub kept: Option<RowBytes>,
     /// The encoded values, or the error.
     pub outcome: Outcome,
@@ -153,17 +149,17 @@ impl Stored for Vec<Row> {
     const FORMAT: StoredFormat = StoredFormat { name: "list of rows", tag: *b"row" };
 }
 
-/// The log's record of a Parquet part. It is ignored whole if it overlaps an earlier part.
+/// The log's record of a part. It is ignored whole if it overlaps an earlier part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedPart {
     /// The job that the rows belong to.
     pub job: JobId,
-    /// The file with the rows. A file in the output directory has no replicas, and its digest is
+    /// The file with the rows. A file in the destination has no replicas, and its digest is
     /// computed over only its header and index.
     pub file: UploadedFile,
-    /// The indexes of the inputs that have a row in the Parquet file.
+    /// The indexes of the inputs that have a row in the part.
     pub inputs: Vec<Range<u32>>,
-    /// The Parquet file's error rows, counted by cause.
+    /// The part's error rows, counted by cause.
     pub errors: Tally,
     /// How the rows compare with the ground truth.
     pub accuracy: Accuracy,
@@ -174,26 +170,25 @@ pub struct LoggedPart {
 /// Where the file of a [`LoggedPart`] is, and what it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartKind {
-    /// A Parquet file in SDFS. If the job has an output directory, its writer copies the file
-    /// there.
+    /// A part in SDFS. If the job has a destination, its writer copies the part there.
     Stored,
-    /// A Parquet file that a worker has written to the output directory under a temporary name. The
-    /// node that manages the table adds the file by renaming it.
+    /// A part that a worker has staged in the destination. The writer adds it to the table by
+    /// renaming it.
     Staged {
-        /// The number of the table's lease under which the worker has written the file.
+        /// The epoch in which the worker has written the file.
         epoch: u32,
         /// The size of the header and the row index that dlc puts at the start of the file. The
         /// header contains the digest of everything after the index.
         head_bytes: u64,
     },
     /// An SDFS file with [`Row`]s for which no model has run, for example because the image is
-    /// unchanged or could not be read. The node that manages the output table decides whether each
-    /// input keeps its result from an earlier job, or gets an error row.
+    /// unchanged or could not be read. The writer decides whether each input keeps its result from
+    /// an earlier run, or gets an error row.
     Deferred,
 }
 
 impl PartKind {
-    /// Returns whether the file is in SDFS, rather than in the output directory.
+    /// Returns whether the file is in SDFS, rather than in the destination.
     pub fn is_in_sdfs(self) -> bool {
         !matches!(self, PartKind::Staged { .. })
     }
@@ -211,7 +206,7 @@ pub enum FileLocation {
 /// A dataset that nodes read in place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedLocation {
-    /// The directory, or the prefix in a bucket.
+    /// The destination.
     pub root: String,
     /// The files and columns that are read below the root.
     pub selection: Arc<Selection>,
@@ -231,9 +226,9 @@ pub struct ResultSummary {
     pub labelled_files: u64,
     /// Where the job's input files were.
     pub location: FileLocation,
-    /// The number of rows in all Parquet files.
+    /// The number of rows in all parts.
     pub rows: u64,
-    /// The totals of the output table at the end of the job, if the job has `--out DIR/`.
+    /// The totals of the table at the end of the job, if the job has `--out DIR/`.
     pub table: Option<PartsSummary>,
     /// The number of listed directory entries that were not inputs.
     pub skipped: u64,

@@ -1,11 +1,5 @@
 //! Inference jobs: the log commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
-//!
-//! A node's *lease* is the set of a job's inputs that it owns. A *split* is a range of inputs that
-//! the Raft log records together. A *page* is one batch of the dataset's listing. A worker *holds*
-//! rows in memory until it writes them as a Parquet file, a *part*. The *writer* is the node that
-//! manages a job's output table. A *control* is an input that is read again to tell an outage from
-//! a bad file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -33,8 +27,7 @@ use crate::stages::StageTimes;
 use crate::stored::since;
 use crate::types::{BlobId, JobId, ModelName, NodeId, Term, WallTime};
 
-/// A row in the log. Only small rows go there, and workers [hold](crate::held) all other rows in
-/// memory until they write them to Parquet files.
+/// A logged row. Only small rows go into the log, and workers [hold](crate::held) all other rows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
     /// The row itself, or its error.
@@ -65,8 +58,7 @@ pub struct FinishedTask {
     pub warnings: Tally,
     /// The rows by input index. A second row for the same input is ignored.
     pub rows: Vec<(u32, LoggedRow)>,
-    /// Inputs that the task has read, which later tasks can read again to tell an outage from a bad
-    /// file. Usually empty.
+    /// New canaries, from the inputs that the task has read. Usually empty.
     pub canaries: Vec<Canary>,
     /// The rows that stay on the node.
     pub held: HeldByTask,
@@ -92,8 +84,7 @@ pub struct HeldByTask {
 pub struct Canary {
     /// The index of the input in its job.
     pub index: u32,
-    /// Where the image is. It is stored here because the log may have forgotten the range of inputs
-    /// that contains it.
+    /// Where the image is. It is stored here because the log may have forgotten the input's split.
     pub content: InputRef,
 }
 
@@ -119,16 +110,14 @@ pub enum JobCommand {
     /// Does nothing, and is never logged. A variant is stored as its position, so this variant
     /// keeps the place of a command that no longer exists.
     Reserved,
-    /// Records a Parquet file with rows of a job. Only the coordinator proposes it to the Raft log.
+    /// Records a part with rows of a job. Only the coordinator proposes it to the Raft log.
     CommitPart(LoggedPart),
-    /// Removes the rows that depend on a lost file of a job: a Parquet file or a list of inputs.
-    /// The inputs of those rows count as unfinished again. Only the coordinator proposes this
-    /// command to the Raft log.
+    /// Removes the rows that depend on a lost file of a job: a part or a page. The inputs of those
+    /// rows count as unfinished again. Only the coordinator proposes this command to the Raft log.
     DropRows {
         /// The job that has lost the file.
         job: JobId,
-        /// The lost file: a Parquet file of rows, or an SDFS file that lists inputs whose rows are
-        /// not in committed Parquet files yet.
+        /// The lost file: a part, or a page with inputs whose rows are not sealed yet.
         file: BlobId,
     },
     /// Ends a job like a cancellation, because it cannot go on. Only the coordinator proposes it to
@@ -148,8 +137,7 @@ pub enum JobCommand {
         /// What the user has asked for.
         control: JobControl,
     },
-    /// Ends a job whose rows are all in committed Parquet files. Only the coordinator proposes it
-    /// to the Raft log.
+    /// Ends a job whose rows are all sealed. Only the coordinator proposes it to the Raft log.
     Completed {
         /// The job that moves to the history.
         job: JobId,
@@ -160,14 +148,12 @@ pub enum JobCommand {
     },
     /// Cancels all unfinished jobs.
     CancelAll,
-    /// Records a step in writing the Parquet files of a job. Only the coordinator proposes it to
-    /// the Raft log.
+    /// Records an event of a job's writer. Only the coordinator proposes it to the Raft log.
     Writer {
-        /// The job whose Parquet files are written.
+        /// The writer's job.
         job: JobId,
-        /// The generation of the writer (the node that manages the job's table) that the event
-        /// concerns. It rises whenever the table is reassigned, and an event of an earlier
-        /// generation is ignored.
+        /// The generation of the writer that the event concerns. An event of an earlier generation
+        /// is ignored.
         generation: u32,
         /// What has happened.
         event: WriterEvent,
@@ -241,8 +227,7 @@ pub struct Assignment {
     /// How many readable inputs the node should report in [`TaskReport::canaries`], for later tests
     /// of the source.
     pub canaries_wanted: u8,
-    /// Tells the node to keep the task's rows in memory until it writes them as a Parquet file.
-    /// `None` if the job's rows go into the Raft log.
+    /// Tells the node to hold the task's rows. `None` if the job's rows are logged.
     pub hold: Option<HoldOrder>,
     /// The jobs that the node will probably serve next, in that order.
     pub upcoming: Vec<UpcomingJob>,
@@ -254,7 +239,7 @@ pub struct Assignment {
 /// A job whose next inputs a node should decode ahead of their tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpcomingJob {
-    /// The job. The node decodes ahead from its lease, the job's inputs that are reserved for it.
+    /// The job. The node decodes ahead from its lease.
     pub job: JobId,
     /// The model that the inputs are for.
     pub model: ModelKey,
@@ -277,7 +262,7 @@ pub struct TaskReport {
     /// The size in bytes of the rows that the node [holds](crate::held) instead of reporting them.
     pub held_bytes: u64,
     /// The inputs that have failed, with their errors. Each is described in full, so that another
-    /// node can retry it without reading its part of the listing.
+    /// node can retry it without reading its split.
     pub failures: Vec<(Arc<Input>, Outcome)>,
     /// The inputs with more tiles or boxes than fit into one task.
     pub unfinished: InputSet,
@@ -285,8 +270,7 @@ pub struct TaskReport {
     pub regions_left: u32,
     /// Whether the task could read any input from the job's source, and its last read error.
     pub reads: ReadOutcomes,
-    /// Some of the computed inputs, which later tasks can read again to tell an outage from a bad
-    /// file.
+    /// Some of the computed inputs, as candidates for canaries.
     pub canaries: Vec<Canary>,
     /// How long the task has waited for files from other nodes.
     pub waited: Duration,
@@ -353,19 +337,19 @@ pub struct WorkerStatus {
     pub parallelism: u16,
     /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
-    /// The directories that the node may read in place (`--share`).
+    /// The node's shares.
     pub shares: Vec<String>,
-    /// The node's access to the dataset directory of each job that reads its inputs directly from
-    /// there instead of from SDFS. A job has no entry until that access is known.
+    /// The node's access to the root of each job that reads its inputs in place. A job has no entry
+    /// until that access is known.
     pub sources: BTreeMap<JobId, Access>,
-    /// The directories and S3 addresses below which the node may write Parquet files.
+    /// The directories and S3 addresses below which the node may write parts.
     pub writable: Vec<String>,
     /// Whether the node has `--worker`, as on a spot machine. It is the last choice for a writer.
     pub is_spot: bool,
-    /// The status of each output table that the node manages.
+    /// The status of each writer on the node.
     pub writers: BTreeMap<JobId, WriterStatus>,
-    /// The jobs for which this process holds rows in memory, or has held some. The leader takes a
-    /// missing job as a sign that the process has restarted and lost its rows.
+    /// The jobs for which this process holds rows, or has held some. The leader takes a missing job
+    /// as a sign that the process has restarted and lost its rows.
     pub held_jobs: BTreeSet<JobId>,
     /// Whether the node is about to stop or to leave. It wants no further task, and waits for
     /// [`SchedulerMessage::Drained`].
@@ -429,8 +413,8 @@ pub enum SchedulerMessage {
     List(ListRequest),
     /// To the leader: a `List` request, and the page that it has produced.
     Listed(ListRequest, Box<ListedPage>),
-    /// To the node that manages a job's output table: look up inputs among the rows of earlier
-    /// runs. Retransmitted until the reply arrives.
+    /// To a job's writer: look up inputs among the rows of earlier runs. Retransmitted until the
+    /// reply arrives.
     Lookup(LookupRequest),
     /// To the leader: the reply to `Lookup`.
     LookupReply(LookupReply),
@@ -441,8 +425,7 @@ pub enum SchedulerMessage {
     ReadShards(ReadOrder),
     /// To the leader: replies to `ReadShards`.
     ShardsRead(JobId, Vec<ReadReply>),
-    /// To a worker: write rows from its memory as a Parquet file. Retransmitted until a report has
-    /// the result.
+    /// To a worker: write held rows as a part. Retransmitted until a report has the result.
     WritePart(Box<PartOrder>),
     /// To the leader: the reply to `WritePart`.
     PartReport(Box<PartReport>),

@@ -1,8 +1,5 @@
 //! SDFS: the log commands that change the catalog, and the replication messages between the leader
 //! and the replica holders.
-//!
-//! A *blob* is the content of one version of an SDFS file, and the *catalog* is the replicated list
-//! of all files. The command `rebuild` recovers a cluster that has permanently lost its quorum.
 
 use serde::{Deserialize, Serialize};
 
@@ -97,8 +94,7 @@ pub enum SdfsMessage {
     /// To the leader: these pulled blobs are verified and synced to the sender's disk. Uploads are
     /// not reported this way: the client names their holders when it commits the put.
     Stored(Vec<BlobId>),
-    /// To the leader: the sender has replicas that the catalog does not list for it, and asks for
-    /// permission to delete them.
+    /// To the leader: the sender has unlisted replicas, and asks for permission to delete them.
     Unlisted {
         /// Identifies this report. `Release` echoes it.
         report_id: u64,

@@ -1,8 +1,4 @@
 //! Which files below a root are a job's dataset, and what it takes from them.
-//!
-//! The *root* is the directory or bucket prefix of the job's dataset. A *shard* is a file with many
-//! inputs, such as a tar archive. A *run* is one of the jobs that write to the same output table
-//! (`--out DIR/`).
 
 use std::num::NonZero;
 
@@ -21,19 +17,19 @@ pub const UPLOADED_BYTES_MAX: u64 = 256 << 20;
 /// The characters that make a path a glob, unless a backslash precedes them.
 const WILDCARDS: [char; 4] = ['*', '?', '[', '{'];
 
-/// Which files and columns a job reads in its dataset's directory. The default is all images.
+/// Which files and columns a job reads in its root. The default is all images.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
     /// Selects files by their paths below the root. Its extension decides their [`Format`].
     pub glob: Option<String>,
     /// The column of a table that has the images or their addresses.
     pub column: Option<String>,
-    /// The columns that are copied from the dataset into the rows.
+    /// The kept columns.
     pub kept: Vec<KeptColumn>,
     /// A list of inputs that the client has uploaded to SDFS, because the nodes cannot see it. The
     /// nodes then read only this list, and never open the root.
     pub uploaded: Option<FileRef>,
-    /// Facts about the output directory, if the job has `--out DIR/`. Each input then gets an
+    /// Facts about the destination, if the job has `--out DIR/`. Each input then gets an
     /// [`Identity`](crate::parts::Identity).
     pub run: Option<Run>,
     /// The format of the shards that the listing has found, if the glob does not name a format.
@@ -42,13 +38,13 @@ pub struct Selection {
     pub limit: Option<NonZero<u64>>,
 }
 
-/// What a listing needs to know about the output directory of its job.
+/// What a listing needs to know about the destination of its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// The tag in the names of the table's Parquet files, by which the listing excludes them from
-    /// the inputs.
+    /// The tag in the names of the table's parts, by which the listing excludes them from the
+    /// inputs.
     pub tag: SettingsTag,
-    /// Whether the output directory has rows of an earlier run.
+    /// Whether the destination has rows of an earlier run.
     pub is_repeated: bool,
     /// The format in which earlier runs have read the dataset. See
     /// [`Opened::earlier_format`](crate::parts::Opened::earlier_format).

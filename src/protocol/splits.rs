@@ -1,19 +1,15 @@
 //! Splits, the units in which the log records the inputs of a job.
 //!
-//! A *shard* is a file with many inputs, such as a tar archive. The *root* is the directory or
-//! bucket prefix of the job's dataset. A *cursor* is a position in a root or a shard, from which
-//! any node can continue to list it.
-//!
 //! A *split* is a range of consecutive input indexes, together with a way to find those inputs.
 //!
 //! | kind of split | where its inputs are found |
 //! |---|---|
 //! | a batch of SDFS files | in the replicated state |
 //! | a *page* of files, objects or URLs | in a file in SDFS, because a directory can change |
-//! | a range of a shard | in the shard, by reading it again from the split's cursor |
+//! | a section | in the shard, by reading it again from the split's cursor |
 //!
-//! A node that lists the inputs in a range of a shard reads their images too. So the node keeps the
-//! list and the images in memory, and the coordinator learns only how many inputs there are:
+//! A node that lists the inputs in a section reads their images too. So the node keeps the list and
+//! the images in memory, and the coordinator learns only how many inputs there are:
 //!
 //! ```text
 //! coordinator ── ReadShards: from these cursors ────────────────────► a node
@@ -29,16 +25,16 @@ use crate::listing::{Cursor, CursorId, Findings, ListedFile, ListedPage, ReadId,
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::types::{Digest, JobId};
 
-/// The Raft log's record of a new range of inputs. Its inputs get the next free indexes of its job.
-/// The record is ignored unless its `cursor` is the position up to which its directory or shard has
-/// been listed so far.
+/// The Raft log's record of a new split. Its inputs get the next free indexes of its job. The
+/// record is ignored unless its `cursor` is the position up to which its root or shard has been
+/// listed so far.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedSplit {
     /// The job that gains the inputs.
     pub job: JobId,
-    /// The dataset directory or the shard that the inputs are from.
+    /// The root or the shard that the inputs are from.
     pub id: CursorId,
-    /// The position in the directory or shard at which the range of inputs begins.
+    /// The position in the root or shard at which the split begins.
     pub cursor: Cursor,
     /// The number of inputs, which may be 0.
     pub count: u32,
@@ -51,10 +47,10 @@ pub struct LoggedSplit {
 /// How to find the inputs of a [`LoggedSplit`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SplitContent {
-    /// The inputs are listed in a *page*, which is a file in SDFS.
+    /// The inputs are listed in a page.
     Page {
         /// The number of the job's earlier pages. The page is ignored unless it is the next page,
-        /// because matching its inputs with the rows of earlier jobs depends on all earlier pages.
+        /// because matching its inputs with the rows of earlier runs depends on all earlier pages.
         number: u64,
         /// The encoded [`ListedPage::files`], unless there are none.
         file: Option<UploadedFile>,
@@ -64,7 +60,7 @@ pub enum SplitContent {
     Shard(Digest),
 }
 
-/// Asks a node to read one range of a shard.
+/// Asks a node to read one section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardRead {
     /// The id of the read, which the reply echoes.
@@ -84,7 +80,7 @@ pub struct ShardRead {
 pub struct ReadOrder {
     /// The job whose shards are read.
     pub job: JobId,
-    /// The job's dataset directory, as the coordinator knows it.
+    /// The job's root, as the coordinator knows it.
     pub source: Source,
     /// The replicas of the list of inputs, if the client has uploaded that list.
     pub uploaded: Option<LocatedBlob>,
@@ -107,7 +103,7 @@ pub struct ReadReply {
     pub summary: Option<RangeSummary>,
 }
 
-/// The count and the digest of the inputs in a range of a shard, logged in place of a list of them.
+/// The count and the digest of the inputs in a section, logged in place of a list of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSummary {
     /// The number of inputs.

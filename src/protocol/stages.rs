@@ -2,8 +2,6 @@
 //!
 //! Decoding and inference overlap, so each is measured separately, and only the longer time counts
 //! toward the total. Reading and waiting are the times in which neither could proceed.
-//!
-//! A job can run *extra models* beside its main model. The user adds them with `--also`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,7 +84,7 @@ impl StageTimes {
         *micros = micros.saturating_add(time.as_micros() as u64);
     }
 
-    /// Iterates over the inference time of the job's main model, and then of `EXTRA_MODELS_MAX`
+    /// Iterates over the inference time of the job's first model, and then of `EXTRA_MODELS_MAX`
     /// extra models (`--also`). The time is zero for a model that the job does not have.
     pub fn by_model(&self) -> impl Iterator<Item = Duration> {
         let extras = self.extra_micros.unwrap_or_default().map(Duration::from_micros);

@@ -1,8 +1,5 @@
 //! A task as a node runs it. These types pass between the state machine of a node and its threads,
 //! and never leave the node.
-//!
-//! A task is one batch of a job's inputs. It comes from the node's *lease*, the inputs that the
-//! coordinator has reserved for the node.
 
 use crate::failure::Failure;
 use crate::job::{Decoding, OutputSpec};
@@ -134,7 +131,7 @@ impl TaskResult {
     }
 }
 
-/// What a node has found in a dataset's directory, or in a range of a shard.
+/// What a node has found in a root, or in a section.
 #[derive(Clone, Debug, Default)]
 pub struct Listed {
     /// The inputs, and where the listing continues.

@@ -3,10 +3,6 @@
 //!
 //! When the failure detector reports the leader as failed, the voters skip the usual timeout and
 //! campaign in staggered order, which shortens failover.
-//!
-//! A *rebuild* is an election that an operator forces after a majority of the voters is lost for
-//! good (see `recovery`). The *thesis* is Ongaro's "Consensus: Bridging Theory and Practice"
-//! (2014). Failpoints are deliberate bugs that only the simulator enables.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

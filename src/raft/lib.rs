@@ -15,11 +15,11 @@
 //!
 //! # Usage
 //!
-//! [`Raft`] has no sockets, files or clocks. Its caller, the *driver*, feeds it messages, timeouts,
-//! the set of live members, write completions and commands, and then executes each [`Output`] of
+//! [`Raft`] has no sockets, files or clocks. Its driver feeds it messages, timeouts, the set of
+//! live members, write completions and commands, and then executes each [`Output`] of
 //! [`Raft::poll_output`]. Commands and snapshot contents are opaque bytes. The caller decides when
-//! to take a snapshot and which servers should be voters. Failpoints are deliberate bugs that only
-//! the simulator enables.
+//! to take a snapshot and which servers should be voters. "Thesis" refers to Ongaro, *Consensus:
+//! Bridging Theory and Practice* (2014).
 //!
 //! # Guarantees
 //!

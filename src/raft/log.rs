@@ -3,9 +3,6 @@
 //! On disk, the log starts at the latest snapshot, if there is one. In memory it starts after
 //! `offset`, which may be earlier, so that a slightly lagging peer can be sent entries instead of
 //! the whole snapshot.
-//!
-//! The caller, or *driver*, performs the disk writes, and a *ticket* is the sequence number of a
-//! write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Linearizable reads that bypass the log, using a read index (Ongaro's thesis, section 6.4).
 //!
 //! A *round* is a counter in the leader's messages that peers echo, to confirm its leadership for
-//! reads. Failpoints are deliberate bugs that only the simulator enables.
+//! reads.
 
 use std::collections::VecDeque;
 

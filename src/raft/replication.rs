@@ -12,11 +12,6 @@
 //! An *observer* only reads the log. No commit or acknowledgement waits for it, so observers get
 //! their entries only with the heartbeats. The leader's work for a hundred observers then does not
 //! grow with the number of entries.
-//!
-//! A *rebuild* is an election that an operator forces after a majority of the voters is lost for
-//! good (see `recovery`). A *round* is a counter in the leader's messages that peers echo, to
-//! confirm its leadership for reads. Failpoints are deliberate bugs that only the simulator
-//! enables.
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;

@@ -7,10 +7,6 @@
 //! between, empty chunks serve as heartbeats and ask for the peer's offset. While a follower writes
 //! a complete snapshot to disk, it accepts no entries and starts no election, because the snapshot
 //! is about to replace its log.
-//!
-//! The caller, or *driver*, performs the disk writes, and a *ticket* is the sequence number of a
-//! write. A *round* is a counter in the leader's messages that peers echo, to confirm its
-//! leadership for reads. Failpoints are deliberate bugs that only the simulator enables.
 
 use std::sync::Arc;
 

@@ -3,9 +3,7 @@
 //! Changes made while the maximum number of writes is outstanding are batched into the next write.
 //! The on-disk format is up to the driver.
 //!
-//! The caller, or *driver*, performs the disk writes, and a *ticket* is the sequence number of a
-//! write. The *hard state* is the term and the vote. Failpoints are deliberate bugs that only the
-//! simulator enables.
+//! The driver performs the disk writes. The *hard state* is the term and the vote.
 
 use std::time::Duration;
 

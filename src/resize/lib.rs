@@ -40,7 +40,8 @@ pub struct Axis {
     pub support: Range<u32>,
 }
 
-/// Which axis is resized first. Each pass rounds to 8 bits, so this affects the result.
+/// Which axis is resized first. The pixels are rounded to 8 bits after each axis, so this affects
+/// the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstAxis {
     /// The width is resized first.
@@ -92,7 +93,7 @@ pub fn resize(
         ),
     };
     // The buffer is not cleared. Its rows outside of `rows.support` may hold stale pixels, but the
-    // second pass never reads them.
+    // resize of the second axis never reads them.
     let mut scratch = SCRATCH.take();
     scratch.resize(scratch.len().max(bytes(size.width) * size.height as usize), 0);
     let skipped_rows = if first == FirstAxis::Horizontal { rows.support.start } else { 0 };
@@ -113,7 +114,7 @@ impl Axis {
     }
 }
 
-/// Runs one resampling pass over `image`, and writes the result to the start of `target`.
+/// Resamples `image` along one axis, and writes the result to the start of `target`.
 fn run_pass(
     image: &Image<'_>,
     [columns, rows]: [Axis; 2],
@@ -204,8 +205,8 @@ fn apply_taps_to<const N: usize>(
     pixels
 }
 
-/// Resamples `image` with the taps of each new column and row, in Pillow's arithmetic: one pass per
-/// axis, with exact sums that are rounded to 8 bits after each pass.
+/// Resamples `image` with the taps of each new column and row, in Pillow's arithmetic: one axis at
+/// a time, with exact sums that are rounded to 8 bits after each axis.
 ///
 /// Each weight must come from [`round_to_fixed_point`].
 ///

@@ -1,6 +1,6 @@
 //! Tries each forbidden action from inside a sandbox, and once more from an ordinary subprocess,
 //! where it must succeed. This program is the parent and all subprocesses, including a stand-in for
-//! the *exporter*, the confined Python process that converts models to ONNX.
+//! the exporter.
 
 use std::ffi::c_long;
 use std::fs::{self, File};

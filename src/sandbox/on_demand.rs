@@ -1,7 +1,4 @@
 //! A sandbox for a workload without state, whose process can be replaced at any time.
-//!
-//! A *workload* is the code that serves requests in the sandbox process, such as a model or an
-//! image decoder.
 
 use serde::de::DeserializeOwned;
 

@@ -1,8 +1,5 @@
 //! The parent's side of a sandbox: starts the process, exchanges messages with it, and kills it if
 //! it stops making progress. Nothing that the process sends is trusted.
-//!
-//! A *workload* is the code that serves requests in the sandbox process, such as a model or an
-//! image decoder.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;

@@ -5,9 +5,6 @@
 //! 2. [`Server::enter`] restricts its files. Landlock covers only the calling thread and the threads
 //!    that it starts afterwards, so the workload starts its threads and opens its device now.
 //! 3. [`Server::serve`] restricts the system calls of all threads, and serves requests.
-//!
-//! A *workload* is the code that serves requests in the sandbox process, such as a model or an
-//! image decoder.
 
 use std::fs::File;
 use std::io::{self, BufReader};

@@ -4,8 +4,6 @@
 //! on another process. All other calls fail with `ENOSYS`, so that libraries use their fallbacks:
 //! glibc falls back to `clone` from `clone3`, whose flags a filter cannot see. Only the exporter
 //! may also change files, and only with calls that Landlock checks.
-//!
-//! The *exporter* is the Python program that converts an untrusted model to ONNX.
 
 use std::collections::BTreeMap;
 use std::io;

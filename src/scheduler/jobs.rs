@@ -6,8 +6,8 @@
 //! and the caller resolves datasets and keeps the catalog in step.
 //!
 //! A job over SDFS files uses 88 bytes per input, shared by all jobs over the same files. Otherwise
-//! a job's memory does not grow with its inputs: it has only ranges of inputs, called *splits*, and
-//! the small rows that are not in a Parquet file (a *part*) yet.
+//! a job's memory does not grow with its inputs: it has only [splits](dlc_protocol::splits), and
+//! the logged rows that are not sealed yet.
 
 mod estimate;
 mod held_rows;
@@ -55,8 +55,7 @@ pub const UNFINISHED_INPUTS_MAX: u64 = 20_000_000;
 /// Maximum number of ended jobs in the history. The oldest is evicted, but its result file stays in
 /// SDFS.
 pub(crate) const HISTORY_MAX: usize = 1_000;
-/// The number of recently read inputs that a job keeps as canaries, which are
-/// read again to tell an outage from a bad file.
+/// The number of canaries that a job keeps.
 pub(crate) const CANARIES_MAX: usize = 8;
 /// Maximum number of published model names. Publishing under a new name is then refused.
 pub const MODELS_MAX: usize = 1_000;
@@ -182,15 +181,14 @@ impl Jobs {
         self.update(split.job, |job| job.add_split(split))
     }
 
-    /// Records a stored Parquet file of rows. Returns `false` if the job does not accept it.
+    /// Records a stored part. Returns `false` if the job does not accept it.
     pub fn commit_part(&mut self, part: &LoggedPart) -> bool {
         let uptime = self.uptime;
         self.update(part.job, |job| job.commit_part(part, uptime))
     }
 
-    /// Drops the rows that depend on the lost SDFS `file`. It is either a Parquet file of rows, or
-    /// a page of the dataset's listing with the file names of rows that are in the Raft log.
-    /// Returns `false` if `job` has no such file.
+    /// Drops the rows that depend on the lost SDFS `file`. It is either a part, or a page with the
+    /// file names of logged rows. Returns `false` if `job` has no such file.
     pub fn drop_rows(&mut self, job: JobId, file: BlobId) -> bool {
         self.update(job, |job| job.drop_rows(file))
     }
@@ -205,9 +203,8 @@ impl Jobs {
         job.0 < self.next_id && !self.unfinished.contains(&job)
     }
 
-    /// Records what the node that manages the output table has done, or replaces that node.
-    /// `generation` fences off replaced nodes. Returns the files of the dataset's listing that the
-    /// job no longer needs.
+    /// Applies an event of the job's writer, or replaces the writer. `generation` fences off
+    /// replaced writers. Returns the pages that the job no longer needs.
     pub fn apply_writer_event(
         &mut self,
         job: JobId,
@@ -231,8 +228,8 @@ impl Jobs {
         job.forget_splits(&written)
     }
 
-    /// Iterates over the unfinished jobs whose output directory is `root`, is below `root`, or
-    /// contains it.
+    /// Iterates over the unfinished jobs whose destination is `root`, is below `root`, or contains
+    /// it.
     pub fn writing_to<'a>(&'a self, root: &'a str) -> impl Iterator<Item = &'a Job> {
         let overlaps = move |other: &str| is_below(root, other) || is_below(other, root);
         self.unfinished()

@@ -1,5 +1,4 @@
-//! Tracks the models on one node: those of unfinished jobs, and those of *trials*. A trial is a
-//! load that a client has asked for, to test a model before publishing it, or to have it ready.
+//! Tracks the models on one node: those of unfinished jobs, and those of trials.
 //!
 //! This module selects the next model to load, and retries failed loads with exponential backoff.
 //! It also selects the idle models to unload, so the node's status, which lists every loaded model,

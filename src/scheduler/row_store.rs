@@ -1,9 +1,8 @@
 //! The rows that this node [holds](dlc_protocol::held), and the parts that it is told to make of
 //! them.
 //!
-//! A node *holds* rows in memory until the leader *orders* it to write them as a *part*, a Parquet
-//! file. It uploads the part to SDFS, or *stages* it under a temporary name in the *destination*,
-//! the job's output directory. A row is *sealed* once the Raft log has committed its part.
+//! A node holds rows until the leader orders it to write them as a part. It
+//! uploads the part to SDFS, or stages it in the destination.
 //!
 //! The node keeps every outcome of its tasks, but a part gets only the rows that its order names.
 //! So a row that another node has computed first is never encoded. A row stays until the log shows
@@ -23,11 +22,11 @@ use crate::jobs::{Job, Jobs};
 
 /// How often the rows are compared with the Raft log, to free those that are no longer needed.
 const PRUNING_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit for writing a Parquet file to the output directory, to which one second per MiB
-/// is added. The same limit applies to an upload to SDFS once its job is cancelled.
+/// The time limit for writing a part to the destination, to which one second per MiB is added. The
+/// same limit applies to an upload to SDFS once its job is cancelled.
 const STAGING_TIME_MAX: Duration = Duration::from_secs(45);
 /// An upload for a job that is not cancelled gets this multiple of the time limit for a write to
-/// the output directory. Giving up the upload loses its rows, and the link may only be slow.
+/// the destination. Giving up the upload loses its rows, and the link may only be slow.
 const UPLOAD_TIME_FACTOR: u32 = 12;
 
 /// The rows that this node has computed and keeps in memory until they are stored, of all jobs.
@@ -37,7 +36,7 @@ pub struct RowStore {
     prune_at: Time,
 }
 
-/// The rows of one job that this node has in memory, and the writes of their Parquet files.
+/// The rows of one job that this node holds, and the writes of their parts.
 #[derive(Clone, Debug)]
 struct JobRows {
     /// The job's submission time, which tells apart jobs with the same id. See
@@ -47,14 +46,14 @@ struct JobRows {
     /// See [`HoldOrder::drop_count`].
     drop_count: u32,
     rows: BTreeMap<u32, Row>,
-    /// The reply to the latest request for a Parquet file that the node has begun.
+    /// The reply to the latest order that the node has begun.
     report: Option<PartReport>,
-    /// The inputs of the latest Parquet file that the node has begun.
+    /// The inputs of the latest part that the node has begun.
     ordered: Vec<Range<u32>>,
-    /// The Parquet file that is being written to the output directory. There is at most one, so a
-    /// destination that hangs costs one thread.
+    /// The part that is being staged. There is at most one, so a destination that hangs costs one
+    /// thread.
     staging: Option<RunningWrite>,
-    /// The Parquet file that is being uploaded to SDFS. There is at most one.
+    /// The part that is being uploaded to SDFS. There is at most one.
     uploading: Option<RunningWrite>,
 }
 
@@ -85,7 +84,7 @@ impl RunningWrite {
     }
 }
 
-/// What a node does about a [`PartOrder`], the leader's request to write rows as a Parquet file.
+/// What a node does about a [`PartOrder`].
 #[derive(Debug, PartialEq)]
 pub enum OrderAction {
     /// Write these rows, and then call [`RowStore::handle_written`].
@@ -121,7 +120,7 @@ impl RowStore {
         }
     }
 
-    /// Handles the leader's order to write rows as a Parquet file, which may be a retransmission.
+    /// Handles an order of the leader, which may be a retransmission.
     pub fn handle_order(&mut self, now: Time, order: &PartOrder) -> OrderAction {
         let Some(own) = self.jobs.get_mut(&order.job) else {
             return reply(order, Some(PartFailure::RowsLost(order.inputs.clone())));
@@ -152,8 +151,7 @@ impl RowStore {
         }
     }
 
-    /// Frees the rows that are in a committed Parquet file, or that another node has computed
-    /// first.
+    /// Frees the rows that are sealed, or that another node has computed first.
     pub fn prune(&mut self, now: Time, jobs: &Jobs, me: &NodeId) {
         if now < self.prune_at {
             return;
@@ -215,8 +213,8 @@ impl JobRows {
         }
     }
 
-    /// Records that this node begins to write the Parquet file that `order` asks for, and returns
-    /// the rows for that file.
+    /// Records that this node begins to write the part that `order` asks for, and returns the rows
+    /// for that part.
     fn begin_part(&mut self, now: Time, order: &PartOrder) -> Result<Vec<Row>, PartFailure> {
         let errors = RangeSet::from_iter(order.errors.iter().cloned());
         let mut rows = Vec::new();
@@ -250,8 +248,8 @@ impl JobRows {
         }
     }
 
-    /// Frees the rows of the previously ordered Parquet file, unless the new `order` includes them
-    /// too. This bounds the memory even if `prune` frees nothing, as when a hanging disk stops this
+    /// Frees the rows of the previously ordered part, unless the new `order` includes them too.
+    /// This bounds the memory even if `prune` frees nothing, as when a hanging disk stops this
     /// node's Raft log.
     fn free_previous_part(&mut self, order: &PartOrder) {
         // An order names all accepted rows that the node still has to store, up to a cap. So the

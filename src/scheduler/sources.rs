@@ -3,7 +3,7 @@
 //!
 //! Mounts come and go, so the worker checks each directory periodically, and reports the answers
 //! with its status. The leader gives it only tasks that it can read. A node may read only below its
-//! *shares*, the directories and bucket prefixes of `--share`.
+//! shares.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,8 +37,7 @@ impl SourceRecord {
     }
 }
 
-/// The directories and bucket prefixes that this node may read (`--share`), and what it knows about
-/// the directory of each unfinished job.
+/// This node's shares, and what it knows about the root of each unfinished job.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     pub(crate) shares: Vec<String>,
@@ -70,8 +69,7 @@ impl Sources {
     /// Updates the records of this node's access to dataset directories, so that there is one for
     /// each job that still needs its directory.
     fn follow(&mut self, jobs: &Jobs) {
-        // A job with all its rows may still need its directory, to list a lost page of its listing
-        // again.
+        // A job with all its rows may still need its directory, to list a lost page again.
         self.records.retain(|job, _| jobs.job(*job).is_some_and(|job| !job.may_end()));
         for job in jobs.unfinished().filter(|job| !job.may_end() && !job.awaits_destination()) {
             let Some(source) = job.inputs.listing().map(|listing| &listing.source) else {
@@ -83,8 +81,8 @@ impl Sources {
             } else if source.witnesses.is_some()
                 && matches!(record.access, Some(Access::Listable(_)))
             {
-                // The first page has named the witnesses, the sample files that identify the
-                // directory. Check them at once, because the node gets no task before that.
+                // The first page has named the witnesses. Check them at once, because the node gets
+                // no task before that.
                 record.checked_at = None;
             }
         }
@@ -98,8 +96,8 @@ impl Sources {
         };
         record.is_checking = false;
         record.checked_at = Some(now);
-        // Make `next_check` call `follow` again: the sample files that identify the directory may
-        // have been chosen during this check, and then need a check at once.
+        // Make `next_check` call `follow` again: the witnesses may have been chosen during this
+        // check, and then need a check at once.
         self.revision = None;
         let has_changed = record.access.as_ref() != Some(&access);
         record.access = Some(access);

@@ -1,9 +1,5 @@
 //! The worker side of scheduling: keeps this node's leases, runs tasks, and reports to the leader.
 //!
-//! A *lease* is the inputs of a job that this node owns, and a *task* is the next batch of them.
-//! *Held* rows are results that the node has in memory and has not written yet. The *driver* is the
-//! caller, which does all I/O.
-//!
 //! | module | responsibility |
 //! |---|---|
 //! | `lease` | the inputs of one job that the node owns |
@@ -71,7 +67,7 @@ const IMAGE_BYTES_MAX: usize = 768 << 20;
 pub enum WorkerOutput {
     /// Send the message to this leader, which may be the node itself.
     Send(NodeId, SchedulerMessage),
-    /// Read this range of a shard, and call [`Worker::handle_shard_read`].
+    /// Read this section, and call [`Worker::handle_shard_read`].
     Read(ListRequest),
     /// Start and drop downloads, and call [`Worker::handle_downloads`].
     Download(DownloadOrder),
@@ -100,14 +96,13 @@ pub struct Worker {
     pub models: LoadedModels,
     /// The directories that the node can read. Call [`Worker::report_now`] after they change.
     pub sources: Sources,
-    /// The directories and S3 addresses below which the node may write Parquet files.
+    /// The directories and S3 addresses below which the node may write parts.
     pub writable: Vec<String>,
     /// Whether the node has `--worker`.
     pub is_spot: bool,
     /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
-    /// The state of each output table that this node manages. Call [`Worker::report_now`] after
-    /// changing it.
+    /// The status of each writer on this node. Call [`Worker::report_now`] after changing it.
     pub writers: BTreeMap<JobId, WriterStatus>,
     /// The rows that the node has computed and keeps in memory until they are stored.
     pub rows: RowStore,

@@ -1,8 +1,5 @@
 //! The SDFS catalog: files, their versions, and the servers that hold each version.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. A *server* is a node with a
-//! particular data directory. Failpoints are deliberate bugs that only the simulator enables.
-//!
 //! The catalog is a deterministic state machine driven by the Raft log, and every member has all of
 //! it. It assigns version numbers when a put is applied, keeps tombstones for deleted files, and
 //! retains the versions that jobs and datasets have pinned.
@@ -240,7 +237,7 @@ impl Catalog {
     /// Visits the records of `blobs`.
     ///
     /// The blobs of a dataset were usually put consecutively, so they are adjacent in the B-tree. A
-    /// range scan over such a run takes a third of the time of individual lookups.
+    /// range scan over such neighbors takes a third of the time of individual lookups.
     fn for_each_record(&mut self, blobs: &[BlobId], mut visit: impl FnMut(&mut VersionRecord)) {
         let mut rest = blobs;
         while let Some(first) = rest.first() {
@@ -427,8 +424,7 @@ impl Catalog {
         }
     }
 
-    /// Deletes a file. Deleting a job's result file `JOB.csv` also deletes the Parquet files with
-    /// the job's rows.
+    /// Deletes a file. Deleting a job's result file `JOB.csv` also deletes the job's parts.
     pub(crate) fn delete(&mut self, name: &FileName) -> Vec<Version> {
         if let Some(prefix) = name.job().map(stored_parts_prefix) {
             for part in Vec::from_iter(self.names_with_prefix(&prefix, None).cloned()) {

@@ -1,9 +1,5 @@
 //! The uploaded datasets: a replicated state machine on top of the catalog.
 //!
-//! The *catalog* is the replicated index of all SDFS files and their replicas. A *blob* is the
-//! immutable content of one version of an SDFS file. A *temporary* dataset holds local images that
-//! a client has uploaded only to run a job on them.
-//!
 //! A dataset is an exact list of file versions. It pins them, so that no later put, delete or
 //! retention limit changes it. An upload builds a *draft* beside the dataset, and its commit swaps
 //! the two atomically. Of two concurrent uploads, the one that began later wins.

@@ -1,8 +1,8 @@
 //! State machines of SDFS, the replicated and versioned file system.
 //!
-//! A file has numbered versions. The contents of one version are an immutable *blob*, and a
-//! *replica* is a blob stored on one server. The catalog is the source of truth for replica
-//! locations; the consistent-hashing ring only selects targets for new replicas.
+//! A file has numbered versions. Each version is an immutable blob, with replicas on several
+//! servers. The catalog is the source of truth for replica locations; the consistent-hashing ring
+//! only selects targets for new replicas.
 //!
 //! - [`Catalog`] runs on every member. It is the replicated state machine that records files,
 //!   versions and replicas.
@@ -32,7 +32,7 @@
 //!   replica has since become the last one.
 //!
 //! The coordinator therefore tells each node which blobs to pull from other nodes, and a node
-//! requests its permission immediately before it deletes a replica that the catalog does not list.
+//! requests its permission immediately before it deletes an orphan.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -1,20 +1,15 @@
 //! Tracks the replicas on a node's own disk: which it holds, fetches, and may delete.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. The *catalog* is the
-//! replicated index of all SDFS files and their replicas. A *pull command* is the leader's
-//! instruction to fetch blobs from other nodes.
-//!
-//! The leader decides what to replicate, the *driver* (the caller that does the I/O) moves the
-//! bytes, and `dlc_node` retransmits the reports.
+//! The leader decides what to replicate, the driver moves the bytes, and `dlc_node` retransmits the
+//! reports.
 //!
 //! An intact replica is deleted in only two cases:
 //!
 //! - **Its file was deleted.** The catalog listed the replica and no longer contains the blob. This
 //!   is safe because blob ids are never reused.
-//! - **The leader releases it.** A replica that the catalog does not list is *orphaned*. Only the
-//!   leader knows whether it is about to be listed, so the node sends a release request for every
-//!   orphan. A new pull command for the blob revokes the release, even if the release arrives
-//!   later.
+//! - **The leader releases it.** Only the leader knows whether an orphan is about to be listed, so
+//!   the node sends a release request for every orphan. A new pull command for the blob revokes the
+//!   release, even if the release arrives later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,10 +44,9 @@ pub struct FetchReport {
 pub struct LocalReplicas {
     me: ServerId,
     held: BTreeSet<BlobId>,
-    /// The subset of `held` that the catalog does not list.
+    /// The orphans among `held`.
     orphaned: BTreeSet<BlobId>,
-    /// The id of the latest request for the leader's permission to delete replicas that the catalog
-    /// does not list.
+    /// The id of the latest request for the leader's permission to delete orphans.
     release_id: u64,
     /// The blobs that this node last asked to delete, except those that it has since stored or been
     /// told to fetch.
@@ -93,7 +87,7 @@ impl LocalReplicas {
         self.held.contains(blob)
     }
 
-    /// Iterates over the blobs on this disk, including replicas that the catalog does not list.
+    /// Iterates over the blobs on this disk, including orphans.
     pub fn held(&self) -> impl Iterator<Item = BlobId> + '_ {
         self.held.iter().copied()
     }
@@ -221,14 +215,13 @@ impl LocalReplicas {
         missing
     }
 
-    /// Returns whether this disk has replicas that the catalog does not list, either surplus or
-    /// from uncommitted uploads.
+    /// Returns whether this disk has orphans: surplus replicas, or those of uncommitted uploads.
     pub fn has_orphans(&self) -> bool {
         !self.orphaned.is_empty()
     }
 
-    /// Starts a request for the leader's permission to delete orphans, the replicas that the
-    /// catalog does not list. Returns up to [`MISSING_MAX`] of them to include.
+    /// Starts a request for the leader's permission to delete orphans. Returns up to
+    /// [`MISSING_MAX`] of them to include.
     ///
     /// `request_id` must not have been used before. Successive calls cycle through all orphans.
     #[must_use]
@@ -240,8 +233,8 @@ impl LocalReplicas {
         blobs
     }
 
-    /// Handles the leader's permission to delete replicas that the catalog does not list, and
-    /// returns the replicas that the driver must delete. Replies to earlier requests are ignored.
+    /// Handles the leader's permission to delete orphans, and returns the replicas that the driver
+    /// must delete. Replies to earlier requests are ignored.
     #[must_use]
     pub fn handle_release(&mut self, request_id: u64, blobs: &[BlobId]) -> Vec<BlobId> {
         if request_id != self.release_id {

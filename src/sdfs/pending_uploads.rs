@@ -1,8 +1,7 @@
 //! The leader's table of uploads that have begun but are not yet committed.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. An upload's *targets* are the
-//! nodes that should store it. Its *forwarding node* is the node to which the client is connected,
-//! and which passes the client's requests to the leader.
+//! An upload's *forwarding node* is the node to which the client is connected, and which passes the
+//! client's requests to the leader.
 //!
 //! The table assigns blob ids and targets, and expires abandoned uploads. The table is volatile:
 //! each term starts with an empty one, and clients restart the uploads that began under an earlier

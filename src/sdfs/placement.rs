@@ -1,8 +1,5 @@
 //! Replica placement by consistent hashing, as in Cassandra.
 //!
-//! A *view* is the failure detector's current list of members. *Storage nodes* are the members
-//! without `--worker`.
-//!
 //! Members are considered in ring order, starting at the hash of the file name. Replicas are spread
 //! over distinct machines as long as there are enough; members with the same IP address count as
 //! one machine.

@@ -12,11 +12,6 @@
 //! log. A leader's log loses no proposal during its term, so the planner waits until its last
 //! change is applied and then treats the catalog as authoritative. A new leader starts with an
 //! empty planner.
-//!
-//! A *blob* is the immutable content of one version of an SDFS file. To *pull* a blob is to copy it
-//! from another node. The *catalog* is the replicated index of all SDFS files and their replicas. A
-//! replica is *listed* if the catalog has it. A *view* is the failure detector's current list of
-//! members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -551,7 +546,7 @@ impl Planner {
         pulls: &mut PullCommands,
     ) {
         // Refill a member only when half of its in-flight limit is free. Smaller refills would cost
-        // a pass over the queue for every few replicas.
+        // a scan of the queue for every few replicas.
         let mut idle = BTreeSet::new();
         for server in members.accepting() {
             let Load { blobs, bytes } = self.transfers.load(&server);

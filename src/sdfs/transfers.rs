@@ -1,8 +1,4 @@
 //! The planner's table of replica transfers: a state and a deadline for each blob and server.
-//!
-//! The *planner* runs on the leader, and tells servers to *pull* (copy) blobs from other nodes. A
-//! *blob* is the immutable content of one version of an SDFS file. The *catalog* is the replicated
-//! index of all SDFS files and their replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 

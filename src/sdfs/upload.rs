@@ -7,10 +7,9 @@
 //! 3. Request the commit, naming the targets that stored each file. The coordinator creates the
 //!    missing replicas.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. *Targets* are the nodes that
-//! should store it. The *driver* is the caller, which does all I/O and reads the local files. After
-//! each `handle_*` call it must drain [`Upload::poll_output`] and then wait until
-//! [`Upload::poll_timeout`]. Late and unknown events are ignored.
+//! The driver does all I/O, and reads the local files. After each `handle_*` call it must drain
+//! [`Upload::poll_output`] and then wait until [`Upload::poll_timeout`]. Late and unknown events
+//! are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,10 +1,5 @@
-//! Decides whether a job may write to its destination, and acquires the lease. A destination that
-//! is refused is not changed.
-//!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
-//! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
-//! whose number (*epoch*) rises with each acquisition.
+//! Decides whether a job may write to its destination, and acquires the [table
+//! lease](crate::table_lease). A destination that is refused is not changed.
 
 use std::collections::BTreeSet;
 
@@ -21,13 +16,12 @@ use crate::part::is_outdated;
 use crate::settings::Settings;
 use crate::table_lease::{Removals, TABLE_LEASE_TIME, TableLease, TableLeaseRecord};
 
-/// The state of a node that is to manage a job's output table, until it has acquired the lease (the
-/// table's lock file).
+/// The state of a writer until it has acquired the table lease.
 #[derive(Default)]
 pub(crate) struct Admission {
-    /// The lease of another run, and when it was first seen.
+    /// The table lease of another run, and when it was first seen.
     watched: Option<(TableLeaseRecord, Time)>,
-    /// The number and the content of the lease file to create in the next step.
+    /// The epoch and the content of the lease file to create in the next step.
     decided: Option<(u32, TableLeaseRecord)>,
     /// The listing of the destination, while it is in progress.
     lister: Option<Lister>,
@@ -37,16 +31,17 @@ pub(crate) struct Admission {
 
 /// The result of one [`Admission::step`].
 pub(crate) enum Decision {
-    /// The table's lease is neither acquired nor refused yet. Call `Admission::step` again.
+    /// The table lease is neither acquired nor refused yet. Call `Admission::step` again.
     Undecided,
-    /// The job with this id, which belongs to another run, holds a lease that has not expired yet.
+    /// The job with this id, which belongs to another run, holds a table lease that has not expired
+    /// yet.
     Wait(u64),
     Acquired(Box<TableLease>),
 }
 
 impl Admission {
-    /// Checks that the job may write to the output directory, or creates the lease file if the
-    /// previous step has passed those checks.
+    /// Checks that the job may write to the destination, or creates the table lease if the previous
+    /// step has passed those checks.
     pub(crate) fn step(
         &mut self,
         now: Time,
@@ -59,7 +54,7 @@ impl Admission {
             self.decided = None;
             return match acquired {
                 Some(lease) => Ok(Decision::Acquired(Box::new(lease))),
-                // Another writer was faster. The next step examines that writer's lease.
+                // Another writer was faster. The next step examines that writer's table lease.
                 None => Ok(Decision::Undecided),
             };
         }
@@ -93,7 +88,8 @@ impl Admission {
         Ok(contents)
     }
 
-    /// Checks that the job may write to a destination with these `contents`, and chooses its lease.
+    /// Checks that the job may write to a destination with these `contents`, and chooses its table
+    /// lease.
     fn decide(
         &mut self,
         now: Time,
@@ -132,8 +128,8 @@ impl Admission {
             Some(latest) if orders.first_epoch.is_some_and(|epoch| latest.first_epoch < epoch) => {
                 return Err(WriteError::LeaseMissing);
             }
-            // The job has held the lease before. Another run may have changed the table since, so
-            // the Raft log's record of which inputs have rows there no longer holds.
+            // The job has held the table lease before. Another run may have changed the table
+            // since, so the Raft log's record of which inputs have rows there no longer holds.
             Some(_) if orders.first_epoch.is_some() => return Err(WriteError::TakenOver),
             None if orders.first_epoch.is_some() => return Err(WriteError::LeaseMissing),
             latest => {
@@ -145,7 +141,8 @@ impl Admission {
                     record.settings = settings.continued(orders)?;
                 }
                 check_tags(&contents.parts, &record.settings)?;
-                // This comes last, so that a job does not wait for the lease only to be refused.
+                // This comes last, so that a job does not wait for the table lease only to be
+                // refused.
                 if let Some(held) = latest.filter(|latest| !latest.is_released)
                     && !self.poll_expiry(now, &held)?
                 {
@@ -157,17 +154,18 @@ impl Admission {
         Ok(Decision::Undecided)
     }
 
-    /// Returns whether another run's lease has stayed unchanged for [`TABLE_LEASE_TIME`] on this node's
-    /// clock. Starts the timer at the first call, and fails if the lease is certainly in use.
+    /// Returns whether another run's table lease has stayed unchanged for [`TABLE_LEASE_TIME`] on
+    /// this node's clock. Starts the timer at the first call, and fails if the lease is certainly
+    /// in use.
     fn poll_expiry(&mut self, now: Time, held: &TableLeaseRecord) -> Result<bool, WriteError> {
         let (first, since) = self.watched.get_or_insert_with(|| (held.clone(), now));
         if first != held {
             if held.is_confirmed {
                 return Err(WriteError::Busy(held.job));
             }
-            // The writer of a job that has ended may wake from a pause and still renew a lease that
-            // the Raft log has not confirmed. It soon stops, so restart the timer instead of
-            // failing.
+            // The writer of a job that has ended may wake from a pause and still renew a table
+            // lease that the Raft log has not confirmed. It soon stops, so restart the timer
+            // instead of failing.
             *first = held.clone();
             *since = now;
         }
@@ -175,7 +173,7 @@ impl Admission {
     }
 }
 
-/// Begins to list the output directory, and first creates it if the job has not started.
+/// Begins to list the destination, and first creates it if the job has not started.
 fn begin_listing(
     orders: &WriterOrders,
     environment: &dyn Environment,
@@ -221,12 +219,12 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> TableLeaseRecord {
 
 /// Returns the content of the lease file with which this node takes over the table from the
 /// `previous` holder in the same job. The Raft log has deposed that holder, so there is no need to
-/// wait for its lease to expire.
+/// wait for its table lease to expire.
 fn take_over(
     previous: TableLeaseRecord,
     orders: &WriterOrders,
 ) -> Result<TableLeaseRecord, WriteError> {
-    // This node's log is behind: the lease belongs to this writer's own successor.
+    // This node's log is behind: the table lease belongs to this writer's own successor.
     if previous.generation > orders.generation {
         return Err(WriteError::Deposed);
     }
@@ -236,8 +234,8 @@ fn take_over(
     Ok(TableLeaseRecord {
         generation: orders.generation,
         renewals: previous.renewals.wrapping_add(1),
-        // `table` holds the final totals once the run has ended. The lease then stays released, and
-        // this writer only reports the end again.
+        // `table` holds the final totals once the run has ended. The table lease then stays
+        // released, and this writer only reports the end again.
         is_released: previous.table.is_some(),
         ..previous
     })
@@ -254,7 +252,7 @@ fn recorded_settings(
     }
     Ok(match TableLeaseRecord::read_latest(storage, &contents.leases)? {
         Some(lease) => Some(lease.settings),
-        // The table was copied without its lease, or someone has deleted the lease.
+        // The table was copied without its table lease, or someone has deleted the lease.
         None if contents.has_manifest => {
             Manifest::read(storage)?.and_then(|manifest| manifest.settings)
         }
@@ -265,7 +263,7 @@ fn recorded_settings(
 /// Returns the Hugging Face commits of the models with which a table was computed. May block.
 ///
 /// # Errors
-/// The output directory is missing, or its storage fails.
+/// The destination is missing, or its storage fails.
 pub fn recorded_commits(
     storage: &dyn Storage,
 ) -> Result<Vec<(ModelSlot, HubCommit)>, StorageError> {

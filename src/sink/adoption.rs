@@ -1,9 +1,9 @@
-//! Adds the Parquet files that the Raft log has committed to a job's output table (*adopts* them).
+//! Adds the committed parts to a job's table (*adopts* them).
 //!
-//! The writer reads only the index and the footer of a part, and never decodes the rows. It renames
-//! a part that a worker has staged, and copies a part that is in SDFS. The log determines the name
-//! of each part, so a new writer adopts no part a second time. A new writer deletes the parts that
-//! are still staged, and their rows are computed again.
+//! The [writer](crate::Writer) reads only the index and the footer of a part, and never decodes the
+//! rows. It renames a part that a worker has staged, and copies a part that is in SDFS. The log
+//! determines the name of each part, so a new writer adopts no part a second time. A new writer
+//! deletes the parts that are still staged, and their rows are computed again.
 
 use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
@@ -22,24 +22,24 @@ use crate::orders::PendingPart;
 use crate::part_reader::PartReader;
 use crate::table_lease::Rename;
 
-/// Which of the Parquet files that the Raft log has committed are in the table, and which are lost,
-/// once the queued file operations are done.
+/// Which of the committed parts are in the table, and which are lost, once the queued file
+/// operations are done.
 #[derive(Default)]
 pub(crate) struct Adopted {
-    /// The Parquet files that are in the table.
+    /// The parts that are in the table.
     pub(crate) written: Vec<BlobId>,
     /// The workers' temporary files that are gone, or cannot be read.
     pub(crate) lost: Vec<BlobId>,
-    /// Whether a worker's temporary file was lost although the table's lease has not changed hands
-    /// since it was written. This node may then be unable to read any worker's files, for example
-    /// because the workers run as another user.
+    /// Whether a staged part was lost although the table lease has not changed hands since it was
+    /// written. This node may then be unable to read any worker's files, for example because the
+    /// workers run as another user.
     pub(crate) is_staging_broken: bool,
 }
 
-/// A committed Parquet file that is in the output directory, but still has its temporary name.
+/// A committed part that is still staged.
 struct StagedPart<'a> {
     blob: &'a Blob,
-    /// The number of the table's lease under which the worker has written the file.
+    /// The epoch in which the worker has written the file.
     epoch: u32,
     /// The size of the file's header and index. The digest in `blob` is that of these bytes.
     head_bytes: u64,
@@ -65,8 +65,8 @@ impl StagedPart<'_> {
     }
 }
 
-/// Queues the changes that add the next `pending` Parquet parts to the table. Returns `None` if no
-/// part is pending, or none can be read now.
+/// Queues the changes that add the next `pending` parts to the table. Returns `None` if no part is
+/// pending, or none can be read now.
 pub(crate) fn adopt(
     editor: &mut Editor,
     earlier: &EarlierRows,
@@ -127,13 +127,13 @@ fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteErr
         renames.push(Rename { from: part.file(), to: DestinationFile::Part(name) });
         adopted.written.push(blob.id);
     }
-    // This also queues a check of the lease, which is needed even without renames: the parts may be
-    // missing because a new writer has taken over the table.
+    // This also queues a check of the table lease, which is needed even without renames: the parts
+    // may be missing because a new writer has taken over the table.
     editor.destination.lease.rename_all(renames);
     Ok(adopted)
 }
 
-/// Queues the writing of a Parquet file whose `content` was read from SDFS.
+/// Queues the writing of a part whose `content` was read from SDFS.
 fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), WriteError> {
     let index = PartIndex::of_file(&content).map_err(|cause| WriteError::Damaged(name, cause))?;
     editor.destination.insert(PartFile { name, bytes: content.len() as u64 }, index)?;
@@ -142,8 +142,8 @@ fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), Wri
 }
 
 /// Queues the writing of rows for which no model has run, as for unreadable inputs. If an input may
-/// keep its result from an earlier job, its row goes into a file that is set aside until this job
-/// ends. The other rows enter the table as error rows.
+/// keep its result from an earlier run, its row is deferred. The other rows enter the table as
+/// error rows.
 fn write_deferred(
     editor: &mut Editor,
     earlier: &EarlierRows,

@@ -1,4 +1,5 @@
-//! Ends a run: brings the table into its final state, writes the manifest, and releases the lease.
+//! Ends a run: brings the table into its final state, writes the manifest, and releases the [table
+//! lease](crate::table_lease).
 
 use std::collections::VecDeque;
 
@@ -15,7 +16,7 @@ use crate::pruning::Pruning;
 use crate::reconciling::Reconciling;
 use crate::table::count_results;
 
-/// The current stage of finalizing the output table of a job that is ending.
+/// The current stage of finalizing the table of a job that is ending.
 pub(crate) enum Closing {
     /// Removes only the rows that newer rows replace. Closing starts here if the job has not
     /// completed, or if the table was already made to match the dataset before a failover.
@@ -24,7 +25,7 @@ pub(crate) enum Closing {
     SettingAside(VecDeque<PartName>),
     /// Makes the table match the dataset of a completed job.
     Reconciling(Box<Reconciling>),
-    /// Joins small Parquet files.
+    /// Joins small parts.
     Merging(Merging),
     /// Lists the parts, to check that nobody has deleted any.
     Verifying(Lister),
@@ -48,7 +49,7 @@ impl Closing {
         Closing::SettingAside(editor.give_up_damaged_parts())
     }
 
-    /// Returns how many parts the current pass has yet to read or to rewrite.
+    /// Returns how many parts the current scan has yet to read or to rewrite.
     pub(crate) fn parts_left(&self) -> usize {
         match self {
             Closing::Pruning(pruning) => pruning.parts_left(),
@@ -84,8 +85,8 @@ impl Closing {
             }
             Closing::Merging(merging) if !merging.is_done() => merging.step(editor)?,
             Closing::Pruning(_) | Closing::Merging(_) => {
-                // No successor needs these files: either the lease has the summary, or the run is
-                // abandoned.
+                // No successor needs these files: either the table lease has the summary, or the
+                // run is abandoned.
                 editor.destination.delete_deferred();
                 *self = Closing::Verifying(Lister::new("part-", IfForeign::Continue));
             }

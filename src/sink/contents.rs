@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::environment::{Listing, Storage, StorageError, StoredFile};
 
-/// The maximum number of bytes that are read of a lease or a manifest.
+/// The maximum number of bytes that are read of a table lease or a manifest.
 const JSON_BYTES_MAX: u64 = 64 << 20;
 /// The number of entries that one step lists. S3 returns this many for one request.
 const STEP_ENTRIES: usize = 1_000;
@@ -20,29 +20,26 @@ pub(crate) enum IfForeign {
     Continue,
 }
 
-/// The files of an output directory. Each list is sorted, oldest first.
+/// The files of a destination. Each list is sorted, oldest first.
 #[derive(Default)]
 pub(crate) struct Contents {
     /// The highest version of each part.
     pub(crate) parts: Vec<PartFile>,
     /// The lower versions of parts, which a writer has rewritten and has not deleted yet.
     pub(crate) superseded: Vec<PartName>,
-    /// The numbers (epochs) of the lock files, called leases. Only the holder of the highest may
-    /// change the table.
+    /// The epochs of the table leases. Only the holder of the highest may change the table.
     pub(crate) leases: Vec<u32>,
-    /// The temporary files that wait for a rename, each with the number of the lease under which it
-    /// was written.
+    /// The staged files, each with the epoch in which it was written.
     pub(crate) staged: Vec<(u32, DestinationFile)>,
-    /// The files of rows that are set aside until their job ends, because their inputs may keep an
-    /// earlier result. Each file comes with the number (epoch) of that job's first lock file.
+    /// The files of deferred rows, each with the first epoch of its run.
     pub(crate) deferred: Vec<(u32, DestinationFile)>,
     pub(crate) has_manifest: bool,
     /// The name of a file that dlc has not written, if the listing has found any.
     pub(crate) foreign: Option<String>,
 }
 
-/// A listing that takes several steps, so that a writer renews its lease meanwhile, and repeats
-/// only the request that has failed.
+/// A listing that takes several steps, so that a writer renews its table lease meanwhile, and
+/// repeats only the request that has failed.
 pub(crate) struct Lister {
     prefix: &'static str,
     if_foreign: IfForeign,
@@ -140,10 +137,9 @@ impl Contents {
         }
     }
 
-    /// Returns the number for the next lease file, which is higher than any number used in this
-    /// table.
+    /// Returns the next epoch, which is higher than any epoch used in this table.
     pub(crate) fn next_epoch(&self) -> u32 {
-        // Parts count too, so that their names stay unique if someone has deleted the leases.
+        // Parts count too, so that their names stay unique if someone has deleted the table leases.
         let epochs = self.parts.iter().map(|part| part.name.latest_epoch());
         epochs.chain(self.leases.iter().copied()).max().map_or(1, |epoch| epoch + 1)
     }
@@ -157,7 +153,7 @@ pub fn list_parts(storage: &dyn Storage) -> Result<Vec<PartFile>, StorageError> 
     Ok(Contents::list(storage, "part-", IfForeign::Continue)?.parts)
 }
 
-/// Reads a lease or a manifest. Returns `None` if it is not valid.
+/// Reads a table lease or a manifest. Returns `None` if it is not valid.
 pub(crate) fn read_json<T: DeserializeOwned>(
     storage: &dyn Storage,
     file: DestinationFile,
@@ -165,7 +161,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(
     Ok(json::parse(&read_whole(storage, file)?, JsonKind::Table).ok())
 }
 
-/// Reads the text of a lease or a manifest.
+/// Reads the text of a table lease or a manifest.
 pub(crate) fn read_whole(
     storage: &dyn Storage,
     file: DestinationFile,

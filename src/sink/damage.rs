@@ -22,8 +22,8 @@ use crate::part_reader::PartReader;
 use crate::shrinking::{count_confirmed_results, is_too_few};
 use crate::table::{Part, count, covers, range_set};
 
-/// The maximum number of damaged parts that a run replaces. The lease lists them, and more of them
-/// point to a fault of the storage that a person should look at.
+/// The maximum number of damaged parts that a run replaces. The table lease lists them, and more of
+/// them point to a fault of the storage that a person should look at.
 pub(crate) const DAMAGED_PARTS_MAX: usize = 1_000;
 
 /// The state in which a part was found.
@@ -103,8 +103,8 @@ fn has_read_whole_dataset(editor: &Editor, completion: &Completion) -> bool {
         && !is_too_few(editor, count_confirmed_results(editor, &completion.claimed))
 }
 
-/// Gives the lease the settings of the table's previous run again, and returns the error with which
-/// the run fails because of the damaged part `name`.
+/// Gives the table lease the settings of the table's previous run again, and returns the error with
+/// which the run fails because of the damaged part `name`.
 pub(crate) fn refuse_run(destination: &mut Destination, name: PartName) -> WriteError {
     let record = &mut destination.lease.record;
     if let Some(previous) = record.previous_settings.take() {

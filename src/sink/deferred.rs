@@ -1,13 +1,9 @@
 //! *Deferred rows*: the rows of inputs that may keep their result from an earlier run, because the
 //! image is unchanged or could not be read.
 //!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. A *result* is a row that is not an error. A *serial* is the
-//! number that identifies a row in the table. *Kept* columns and values are copied from the dataset
-//! into the rows (`--keep`).
-//!
-//! If a deferred row were written to a part, it would replace the earlier result. So deferred rows
-//! wait in files of their own until the run completes. A run that does not complete drops them.
+//! If a deferred row were written to a [part](crate::part), it would replace the earlier result. So
+//! deferred rows wait in files of their own until the run completes. A run that does not complete
+//! drops them.
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::outcome::Outcome;
@@ -23,8 +19,8 @@ use crate::index::identity_of;
 /// outcome is [`Outcome::Retained`] or [`Outcome::Unavailable`].
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct DeferredRows {
-    /// The rows of image files and list entries, each with the serial number of the earlier row
-    /// whose result is carried over to it.
+    /// The rows of image files and list entries, each with the serial of the earlier row whose
+    /// result is carried over to it.
     pub(crate) carried: Vec<(u64, Row)>,
     /// The rows of paths that were not examined or read. The earlier results at and below these
     /// paths stay in the table.
@@ -41,7 +37,7 @@ impl DeferredRows {
     }
 
     /// Defers `row` if its input may keep the result of an earlier run, because the image is
-    /// unchanged or could not be read. Otherwise returns the row to write to a Parquet file.
+    /// unchanged or could not be read. Otherwise returns the row to write to a part.
     pub(crate) fn defer_or_return(&mut self, row: Row, earlier: &EarlierRows) -> Option<Row> {
         let identity = identity_of(&row);
         let is_retained = row.outcome == Outcome::Retained;
@@ -83,7 +79,7 @@ pub(crate) fn into_table_row(row: Row) -> Row {
 
 /// Copies the result of an earlier run's row `source` into `deferred`, a row for which no model has
 /// run because its image is unchanged or unreadable. Returns `None` if `source` can stay as it is:
-/// the image is unreadable, and both rows have the same name, true label and `--keep` values.
+/// the image is unreadable, and both rows have the same name, true label and kept values.
 pub(crate) fn carry(source: &Row, deferred: Row) -> Option<Row> {
     let mut identity = identity_of(&deferred);
     if deferred.outcome != Outcome::Retained {

@@ -5,7 +5,7 @@
 //!
 //! A reader must get the whole file that it has listed, or no file. So a part is rewritten in two
 //! steps: the writer publishes the part's next [version](dlc_protocol::parts::PartVersion), and
-//! then deletes the *superseded* file. Only the highest version of a part belongs to the table, and
+//! then deletes the superseded file. Only the highest version of a part belongs to the table, and
 //! the next writer deletes the lower versions that a crash has left.
 //!
 //! Publishing is fenced, but deleting is not: see [`lease`](crate::table_lease). A deposed writer may
@@ -13,8 +13,8 @@
 //! files, which no successor uses, and empty parts. A part that loses all its rows therefore first
 //! gets an empty version, as a tombstone.
 //!
-//! If a user deletes the new version, the superseded file belongs to the table again. So the lease
-//! lists the pending deletions, and a successor that needs such a file first rewrites it.
+//! If a user deletes the new version, the superseded file belongs to the table again. So the table
+//! lease lists the pending deletions, and a successor that needs such a file first rewrites it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -41,8 +41,8 @@ use crate::table_lease::{Rename, TableLease};
 /// The maximum number of parts that are decoded at once, each in a sandbox process of its own.
 pub(crate) const DECODED_PARTS_MAX: usize = 8;
 
-/// An output table whose lease this node holds. The fields describe the table as it will be once
-/// all queued file operations are done.
+/// A table whose table lease this node holds. The fields describe the table as it will be once all
+/// queued file operations are done.
 pub(crate) struct Destination {
     pub(crate) lease: TableLease,
     pub(crate) table: Table,
@@ -54,11 +54,10 @@ pub(crate) struct Destination {
     pub(crate) damaged: BTreeMap<PartName, Option<Part>>,
     /// The manifest that a run has found beside damaged parts, and restores if it fails.
     pub(crate) original_manifest: Option<Vec<u8>>,
-    /// Whether the table has a `_manifest.json` that must be marked as incomplete before any
-    /// Parquet file changes.
+    /// Whether the table has a `_manifest.json` that must be marked as incomplete before any part
+    /// changes.
     pub(crate) has_manifest: bool,
-    /// The next unused sequence number for the name of a Parquet part or of a file of set-aside
-    /// rows.
+    /// The next unused sequence number for the name of a part or of a file of deferred rows.
     file_count: u32,
 }
 
@@ -75,8 +74,8 @@ impl Destination {
         }
     }
 
-    /// Returns the name of the Parquet file that the Raft log has committed with this `sequence`,
-    /// and reserves all sequence numbers up to it.
+    /// Returns the name of the committed part with this `sequence`, and reserves all sequence
+    /// numbers up to it.
     pub(crate) fn committed_name(&mut self, sequence: u32) -> PartName {
         // The parts that the writer makes while it closes the table must be newer.
         self.file_count = self.file_count.max(sequence + 1);
@@ -84,8 +83,7 @@ impl Destination {
         PartName { epoch: record.first_epoch, sequence, tag: record.settings.tag(), version: None }
     }
 
-    /// Adds a Parquet part to the in-memory table. The caller must then queue the part's write or
-    /// rename.
+    /// Adds a part to the in-memory table. The caller must then queue the part's write or rename.
     pub(crate) fn insert(&mut self, file: PartFile, index: PartIndex) -> Result<(), WriteError> {
         // If a new model declares no embedding length, only its first rows reveal a mismatch. The
         // run then fails, and the settings revert to the earlier model.
@@ -111,7 +109,7 @@ impl Destination {
         }
     }
 
-    /// Records in the lease that the superseded files `names` are about to be deleted.
+    /// Records in the table lease that the superseded files `names` are about to be deleted.
     fn announce_deletions(&mut self, names: &[PartName]) {
         if names.is_empty() {
             return;
@@ -208,7 +206,7 @@ pub(crate) struct PartRows {
     pub(crate) rows: Vec<Row>,
 }
 
-/// Reads and changes the files of an output table during one step of its writer.
+/// Reads and changes the files of a table during one step of its writer.
 pub(crate) struct Editor<'a> {
     pub(crate) destination: &'a mut Destination,
     pub(crate) orders: &'a WriterOrders,
@@ -216,7 +214,7 @@ pub(crate) struct Editor<'a> {
 }
 
 impl Editor<'_> {
-    /// Reads, verifies and decodes the Parquet file `name`.
+    /// Reads, verifies and decodes the part `name`.
     pub(crate) fn read_rows(&self, name: PartName) -> Result<Vec<Row>, WriteError> {
         let environment = self.batches.environment();
         let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
@@ -227,8 +225,7 @@ impl Editor<'_> {
         index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
     }
 
-    /// Reads a file of rows that were set aside until the end of the job, and checks that each row
-    /// has a valid serial number.
+    /// Reads a file of deferred rows, and checks that each row has a valid serial.
     pub(crate) fn read_deferred(&self, file: DestinationFile) -> Result<DeferredRows, WriteError> {
         let range = ByteRange { offset: 0, length: PART_BYTES_MAX };
         let has_serial = |row: &Row| row.identity.is_some_and(|input| input.serial() < u64::MAX);
@@ -239,8 +236,8 @@ impl Editor<'_> {
         }
     }
 
-    /// Queues the writing of rows that are set aside until the job ends, unless their file exists
-    /// already. `name` is the name under which the Raft log has committed them.
+    /// Queues the writing of deferred rows, unless their file exists already. `name` is the name
+    /// under which the Raft log has committed them.
     pub(crate) fn publish_deferred(&mut self, name: PartName, deferred: &DeferredRows) {
         let file = DestinationFile::Deferred { epoch: name.epoch, sequence: name.sequence };
         if self.destination.deferred.insert(file) {
@@ -248,8 +245,8 @@ impl Editor<'_> {
         }
     }
 
-    /// Returns the schema that all parts should have. This visits all parts, so a pass over the
-    /// table calls it only once.
+    /// Returns the schema that all parts should have. This visits all parts, so a scan of the table
+    /// calls it only once.
     pub(crate) fn common_schema(&self) -> Schema {
         let table = &self.destination.table;
         let columns = match common_columns(table.parts()) {
@@ -264,15 +261,15 @@ impl Editor<'_> {
         self.orders.spec.model_record.as_deref().cloned()
     }
 
-    /// Returns the record that the rows of the Parquet file `name` keep when they are written
-    /// again. If the job has the same model, its record is used, because the model may have moved.
+    /// Returns the record that the rows of the part `name` keep when they are written again. If the
+    /// job has the same model, its record is used, because the model may have moved.
     pub(crate) fn model_of(&self, name: PartName) -> Option<ModelRecord> {
         let recorded = self.destination.table.part(name).index.model_record.clone()?;
         Some(self.own_model().filter(|own| own.is_same_model(&recorded)).unwrap_or(recorded))
     }
 
-    /// Queues the writing of `rows`, which `model` has computed, as a Parquet part that is newer
-    /// than all other parts.
+    /// Queues the writing of `rows`, which `model` has computed, as a part that is newer than all
+    /// other parts.
     pub(crate) fn append(
         &mut self,
         model: Option<&ModelRecord>,
@@ -411,8 +408,8 @@ impl Editor<'_> {
         Ok((index, content))
     }
 
-    /// Returns the job's output specification, with its `--keep` columns replaced by
-    /// `columns.kept`. `self.orders` has the types of those columns only once the table is open.
+    /// Returns the job's output specification, with its kept columns replaced by `columns.kept`.
+    /// `self.orders` has the types of those columns only once the table is open.
     fn output(&self, columns: &SourceColumns) -> OutputSpec {
         OutputSpec { kept: columns.kept.clone(), ..self.orders.spec.output.clone() }
     }

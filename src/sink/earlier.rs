@@ -1,13 +1,6 @@
 //! Looks up inputs among the rows of earlier runs, to decide which inputs must be computed.
 //!
-//! Each job that has written to the output table (`--out DIR/`) is a *run*. A *shard* is a file
-//! with many inputs, such as a tar archive. *Kept* columns and values are copied from the dataset
-//! into the rows (`--keep`). A *revision* is a hash of an input's version, and a *root* is the
-//! directory of a dataset.
-//!
-//! An input *claims* the earlier row that it keeps or replaces, by the row's number (its *serial*).
-//! A *result* is a row that is not an error, an *entry* is an address in a list, and a *member* is
-//! an image in a shard. The index takes 66 bytes per file or entry, and a few ranges per shard.
+//! The index takes 66 bytes per file or entry, and a few ranges per shard.
 //!
 //! With `--append`, an input that has no row under its own name is also looked up under the names
 //! that other datasets may have given it: see [`roots`](crate::roots).
@@ -27,7 +20,7 @@ use crate::table_lease::TableLeaseRecord;
 /// The average number of rows per hash bucket.
 const BUCKET_ROWS: usize = 4;
 /// The maximum number of earlier rows with the same image path or URL that are searched for a
-/// reusable result. A list of images may repeat an address many times.
+/// reusable result. A list may repeat an address many times.
 const REUSE_CANDIDATES_MAX: usize = 64;
 
 /// An in-memory index of the rows that a table had when a run began.
@@ -39,17 +32,16 @@ pub struct EarlierRows {
     /// Keys are hashes, so all buckets have about the same size, and a lookup costs only two CPU
     /// cache misses.
     starts: Vec<usize>,
-    /// The serial numbers of all rows with a result.
+    /// The serials of all rows with a result.
     pub(crate) results: RangeSet<u64>,
-    /// The serial numbers of the results, and of the error rows that a new attempt would only
-    /// repeat.
+    /// The serials of the results, and of the error rows that a new attempt would only repeat.
     lasting: RangeSet<u64>,
-    /// The serial numbers of all error rows.
+    /// The serials of all error rows.
     errors: RangeSet<u64>,
-    /// For each shard, the hashes of those of its versions that have rows.
+    /// For each shard, the hashes of those of its revisions that have rows.
     shards: BTreeMap<ShardId, BTreeSet<u64>>,
-    /// The serial numbers of the rows whose input is the last in its shard. They mark where each
-    /// shard's rows end.
+    /// The serials of the rows whose input is the last in its shard. They mark where each shard's
+    /// rows end.
     last_members: BTreeSet<u64>,
     is_appending: bool,
     roots: Roots,
@@ -84,7 +76,7 @@ fn unclaimed(state: InputState) -> Verdict {
 }
 
 impl EarlierRows {
-    /// Indexes the rows that earlier jobs have left in `destination`. Replaced rows must have been
+    /// Indexes the rows that earlier runs have left in `destination`. Replaced rows must have been
     /// removed already. The rows of [damaged](crate::damage) parts count as errors.
     pub(crate) fn new(Destination { table, damaged, lease, .. }: &Destination) -> EarlierRows {
         let TableLeaseRecord { first_epoch, ref settings, .. } = lease.record;
@@ -130,9 +122,8 @@ impl EarlierRows {
         self.results.is_empty() && self.errors.is_empty()
     }
 
-    /// Compares each input of one page of the dataset's listing with its row from an earlier job,
-    /// and returns the results in order. `claimed` has the serial numbers of the rows that are
-    /// matched with the inputs of earlier pages.
+    /// Compares each input of one page with its row from an earlier run, and returns the verdicts
+    /// in order. `claimed` has the serials that the inputs of earlier pages have claimed.
     pub fn lookup(&self, inputs: &[NamedIdentity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
         let mut claims = Claims { earlier: claimed, own: BTreeSet::new(), taken: BTreeMap::new() };
         // A list may repeat an address. Entries with unchanged kept values claim their rows first,
@@ -185,7 +176,7 @@ impl EarlierRows {
     /// row if that is another name.
     ///
     /// If the table has a shard under the name that another dataset gave it, that name is used. It
-    /// determines the serial numbers of the images in the shard, and thus which rows they replace.
+    /// determines the serials of the shard's members, and thus which rows they replace.
     fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
         let own = input.below_root(self.roots.current);
         let belongs_to_shard = input.kind.is_member()
@@ -206,7 +197,7 @@ impl EarlierRows {
         self.with_key(name.key).iter().find(|row| row.first.root_index() == name.root)
     }
 
-    /// Returns the serial number of an earlier result for the same image, which `entry` can copy.
+    /// Returns the serial of an earlier result for the same image, which `entry` can copy.
     pub(crate) fn find_reusable_result(&self, entry: &Identity) -> Option<u64> {
         let mut rows = self.with_key(entry.key).iter().take(REUSE_CANDIDATES_MAX);
         let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
@@ -219,9 +210,9 @@ impl EarlierRows {
         equal_range(bucket, key, |row| row.first.key)
     }
 
-    /// Reserves and returns an earlier result that has the same address and `--keep` values as
-    /// `entry`, preferably a result whose input is unchanged. Returns `None` if there is no such
-    /// result, or if `entry` is not from a list of images.
+    /// Reserves and returns an earlier result that has the same address and kept values as `entry`,
+    /// preferably a result whose input is unchanged. Returns `None` if there is no such result, or
+    /// if `entry` is not from a list.
     fn claim_own_result(&self, entry: &Identity, claims: &mut Claims) -> Option<&Span> {
         if entry.kind != IdentityKind::Entry {
             return None;
@@ -234,8 +225,8 @@ impl EarlierRows {
         claims.take(identical).or_else(|| claims.take(results))
     }
 
-    /// Looks up an entry of a list of images after `claim_own_result` has found no result with the
-    /// same address and the same values for `--keep`.
+    /// Looks up an entry after `claim_own_result` has found no result with the same address and the
+    /// same kept values.
     fn lookup_entry(&self, entry: &Identity, address: &str, claims: &mut Claims) -> Verdict {
         let all = self.with_key(entry.key);
         let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
@@ -284,9 +275,8 @@ impl EarlierRows {
         }
     }
 
-    /// Looks up a whole shard, such as a tar archive, among the earlier rows. The shard need not be
-    /// read if every member up to the last has a result, or an error row that a new attempt would
-    /// only repeat.
+    /// Looks up a whole shard among the earlier rows. The shard need not be read if every member up
+    /// to the last has a result, or an error row that a new attempt would only repeat.
     fn lookup_shard(&self, shard: &Identity) -> Verdict {
         let Some(revisions) = self.shards.get(&(shard.key, shard.root_index())) else {
             return unclaimed(InputState::New);
@@ -306,7 +296,7 @@ impl EarlierRows {
     }
 }
 
-/// Compares an image file or a list entry with its `row` from an earlier job, to decide whether the
+/// Compares an image file or a list entry with its `row` from an earlier run, to decide whether the
 /// model must run again.
 fn compare(input: &Identity, row: &Span) -> Verdict {
     // `UNKNOWN` means that the file could not be examined, so it does not even match itself.
@@ -335,8 +325,8 @@ fn compare(input: &Identity, row: &Span) -> Verdict {
     Verdict { state, claimed: row.serials(), known_as: None }
 }
 
-/// Compares an image file, or an entry of a list of images, with its `row` from an earlier run over
-/// another dataset. As long as the image is unchanged, the row keeps its name and its true label.
+/// Compares an image file or an entry with its `row` from an earlier run over another dataset. As
+/// long as the image is unchanged, the row keeps its name and its true label.
 fn compare_image(input: &Identity, row: &Span) -> Verdict {
     let verdict = compare(input, row);
     match verdict.state {
@@ -345,15 +335,15 @@ fn compare_image(input: &Identity, row: &Span) -> Verdict {
     }
 }
 
-/// The earlier rows that are already matched with entries of the job's list of images. A list may
-/// repeat an address, and each occurrence needs a row of its own.
+/// The earlier rows that are already matched with entries of the job's list. A list may repeat an
+/// address, and each occurrence needs a row of its own.
 struct Claims<'a> {
-    /// The serial numbers of the rows that are matched with earlier pages of the dataset's listing.
+    /// The serials that earlier pages have claimed.
     earlier: &'a RangeSet<u64>,
-    /// The serial numbers of the rows that are matched with the current page of the listing.
+    /// The serials that the current page has claimed.
     own: BTreeSet<u64>,
     /// The position at which the search resumes in each slice of rows, by the slice's first serial
-    /// number and length. This avoids quadratic time if a list names one image a million times.
+    /// and length. This avoids quadratic time if a list names one image a million times.
     taken: BTreeMap<(u64, usize), usize>,
 }
 

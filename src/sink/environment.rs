@@ -10,13 +10,13 @@ use dlc_protocol::sdfs::LocatedBlob;
 /// An error from the I/O layer (the daemon or the simulator), which is only ever displayed.
 pub type Cause = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why an access to an output directory has failed.
+/// Why an access to a destination has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// The file that [`Storage::create`] should write exists already.
     #[error("the file exists already")]
     Exists,
-    /// The file, or the whole output directory, is not there.
+    /// The file, or the whole destination, is not there.
     #[error("it is missing, or a file in it was deleted")]
     Missing,
     /// The access will fail until someone changes the permissions or the configuration.
@@ -41,26 +41,26 @@ impl StorageError {
     }
 }
 
-/// An entry of an output directory.
+/// An entry of a destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredFile {
-    /// The entry's path below the output directory.
+    /// The entry's path below the destination.
     pub name: String,
     /// The size in bytes, or `None` if the entry is not a regular file.
     pub bytes: Option<u64>,
 }
 
-/// The entries of an output directory, in any order. A listing goes on after a
+/// The entries of a destination, in any order. A listing goes on after a
 /// [transient](StorageError::is_transient) error, and may then repeat entries.
 pub type Listing = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + Send>;
 
 /// Work that [`Environment::run_concurrently`] may give to another thread.
 pub type Task<'a> = Box<dyn FnOnce() + Send + 'a>;
 
-/// Access to a destination: a directory, or a prefix in a bucket. All methods may block, and fail
-/// with a [`StorageError`]. Only files that a [`DestinationFile`] can name can be changed.
+/// Access to a destination. All methods may block, and fail with a [`StorageError`]. Only files
+/// that a [`DestinationFile`] can name can be changed.
 pub trait Storage: Sync {
-    /// Creates the output directory if it does not exist.
+    /// Creates the destination if it does not exist.
     fn prepare(&self) -> Result<(), StorageError>;
 
     /// Lists the entries whose names begin with `prefix`.
@@ -87,7 +87,7 @@ pub trait Storage: Sync {
 pub struct TableLayout<'a> {
     /// The model of the job that writes the file.
     pub model: &'a ModelKey,
-    /// The model that has computed the rows, if it is known. It may be the model of an earlier job.
+    /// The model that has computed the rows, if it is known. It may be the model of an earlier run.
     pub model_record: Option<&'a ModelRecord>,
     /// The columns of the rows.
     pub output: &'a OutputSpec,
@@ -95,7 +95,7 @@ pub struct TableLayout<'a> {
     pub embedding_length: Option<u32>,
 }
 
-/// Makes Parquet files of rows, whose values this crate cannot interpret.
+/// Makes the Parquet files of parts, because this crate cannot interpret the values of rows.
 pub trait Encoder {
     /// Returns the length of the embedding in `row`, if it has one.
     fn embedding_length(&self, output: &OutputSpec, row: &Row) -> Option<u32>;
@@ -111,14 +111,14 @@ pub trait Encoder {
 /// The storage, the SDFS access, the Parquet codec and the threads that a writer uses. All methods
 /// may block.
 pub trait Environment: Sync {
-    /// Returns the encoder for the Parquet files that the table writer makes itself.
+    /// Returns the encoder for the parts that the writer makes itself.
     fn encoder(&self) -> &dyn Encoder;
 
-    /// Returns the job's output directory.
+    /// Returns the job's destination.
     fn storage(&self) -> &dyn Storage;
 
-    /// Returns the path and the `_manifest.json` of each ancestor of the output directory that has
-    /// a readable manifest.
+    /// Returns the path and the `_manifest.json` of each ancestor of the destination that has a
+    /// readable manifest.
     fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)>;
 
     /// Reads a file from SDFS. Returns `None` if no replica can be read.

@@ -6,7 +6,7 @@ use dlc_protocol::parts::{PartName, WriterActivity};
 use crate::environment::{Cause, StorageError};
 use crate::part::DamagedPart;
 
-/// Why a table writer's step has failed. Each message can follow "cannot write to DESTINATION: ".
+/// Why a writer's step has failed. Each message can follow "cannot write to DESTINATION: ".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
     #[error(transparent)]
@@ -112,8 +112,8 @@ impl WriteError {
         matches!(self, WriteError::Storage(cause) if cause.is_transient())
     }
 
-    /// Returns the status that reports this error for the output directory `root`. The variant
-    /// decides whether the write is retried or the job fails.
+    /// Returns the status that reports this error for the destination `root`. The variant decides
+    /// whether the write is retried or the job fails.
     pub(crate) fn to_activity(&self, root: &str) -> WriterActivity {
         // The message is truncated, because some of it comes from untrusted files.
         let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
@@ -130,7 +130,7 @@ impl WriteError {
                 WriterActivity::Denied(reason)
             }
             // A deposed writer may have lost only a race with a stale predecessor. Its next attempt
-            // shows whether it can take the lease back.
+            // shows whether it can take the table lease back.
             WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
             // No retry and no other node would get further, so the job fails.
             WriteError::Foreign(_)

@@ -1,8 +1,4 @@
-//! The index of a part, which says for each row which input it belongs to.
-//!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. A *serial* is the
-//! number that identifies a row in the table. A *member* is an image in a shard, such as a tar
-//! archive. A *revision* is a hash of an input's version.
+//! The index of a [part](crate::part), which says for each row which input it belongs to.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -21,7 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::environment::Encoder;
 use crate::footer::FooterDigest;
 
-/// The maximum number of rows in a valid Parquet file.
+/// The maximum number of rows in a valid part.
 const ROWS_MAX: u64 = 1 << 20;
 
 /// Whether a set of rows has no embeddings, embeddings of one length, or of several lengths.
@@ -53,8 +49,8 @@ impl Lengths {
     }
 }
 
-/// Identifies a shard in a table across its versions: the hash of its path, and the index of its
-/// dataset directory among the table's directories.
+/// Identifies a shard in a table across its revisions: the hash of its path, and the index of its
+/// root.
 pub(crate) type ShardId = ([u64; 2], u64);
 
 /// One row, or the rows of consecutive members of a shard (run-length encoding).
@@ -125,16 +121,15 @@ impl Span {
 }
 
 /// The metadata at the start of a part: the input and the ground-truth label of each row, and
-/// statistics that a table writer can read without decoding Parquet.
+/// statistics that a writer can read without decoding Parquet.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PartIndex {
     pub(crate) columns: SourceColumns,
-    /// The lengths of the embeddings in this Parquet file.
     pub(crate) lengths: Lengths,
-    /// The embedding length that the Parquet file's schema declares. See
+    /// The embedding length that the part's schema declares. See
     /// [`TableLayout::embedding_length`](crate::TableLayout::embedding_length).
     pub(crate) declared_length: Option<u32>,
-    /// The size of the Parquet file's rows in memory, in bytes.
+    /// The size of the part's rows in memory, in bytes.
     pub(crate) row_bytes: u32,
     pub(crate) errors: Tally,
     #[serde(deserialize_with = "per_row")]
@@ -226,8 +221,8 @@ impl PartIndex {
         spans.map_while(move |span| Some((span, names.split_off(..span.rows as usize)?)))
     }
 
-    /// Returns whether dlc could have written this index. A forged index must not overflow a serial
-    /// number, or put arbitrary amounts of data into the log or into later Parquet files.
+    /// Returns whether dlc could have written this index. A forged index must not overflow a
+    /// serial, or put arbitrary amounts of data into the log or into later parts.
     pub(crate) fn is_plausible(&self) -> bool {
         // For a member, `number` is its position in the shard. `Identity::serial` adds a hash of
         // the shard between 2^63 and 2^63 + 2^62, so a position below 2^60 cannot overflow. For any

@@ -41,7 +41,7 @@ impl Site<'_> {
     }
 
     fn observe(&self, request: &InspectionRequest) -> Result<Observation, StorageError> {
-        // A job that has never had a writer has no lease to look for.
+        // A job that has never had a writer has no table lease to look for.
         let needs_lease =
             request.generation > 0 || matches!(request.landmark, Some(Landmark::TableLease(_)));
         let lease = if needs_lease && self.is_destination {
@@ -70,7 +70,7 @@ impl Site<'_> {
         request: &InspectionRequest,
         lease: Option<&TableLeaseStamp>,
     ) -> Result<Sight, StorageError> {
-        // Only a node that has passed an inspection takes the lease.
+        // Only a node that has passed an inspection takes the table lease.
         if lease.is_some_and(|lease| lease.run == request.run.to_string()) {
             return Ok(Sight::Same);
         }
@@ -82,7 +82,7 @@ impl Site<'_> {
             None => Ok(Sight::Unknown),
             Some(Landmark::Marker { directory }) => (self.find_client_marker)(directory),
             Some(Landmark::TableLease(recorded)) => {
-                // The job of the recorded lease may still be running.
+                // The job of the recorded table lease may still be running.
                 let is_same = lease.is_some_and(|lease| {
                     lease.run == recorded.run && lease.recency() >= recorded.recency()
                 });
@@ -92,7 +92,7 @@ impl Site<'_> {
     }
 }
 
-/// Returns the newest valid lease of a table, if it has any. May block.
+/// Returns the newest valid table lease in `storage`, if there is any. May block.
 ///
 /// # Errors
 /// The storage fails.

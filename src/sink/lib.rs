@@ -1,9 +1,8 @@
-//! Writes the rows of a job as Parquet files (*parts*) into a *destination*, which is a directory
-//! or a prefix in a bucket, and finds the rows that earlier jobs (*runs*) have left there.
+//! Writes the rows of a job as parts into a destination, and finds the rows that earlier runs have
+//! left there.
 //!
-//! [`dlc_protocol::parts`] describes the roles of the workers, the coordinator and the *writer*,
-//! which is the node that manages the job's output table. A destination holds everything that a
-//! later run needs:
+//! [`dlc_protocol::parts`] describes the roles of the workers, the coordinator and the writer. A
+//! destination holds everything that a later run needs:
 //!
 //! | file | content | module |
 //! |---|---|---|
@@ -17,21 +16,20 @@
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
 //! | `.dlc-marker-RUN-ID` | nothing; it exists only while a writer is being chosen | `inspection` |
 //!
-//! `EPOCH` is the number of a *lease*, the table's lock file, and rises with each acquisition.
-//! `TAG` is a hash of the settings of the table's first run.
+//! `EPOCH` is the epoch of a table lease, and `TAG` is a hash of the settings of the table's first
+//! run.
 //!
 //! # One table (guarantee P20 in `bin/docs/reference/guarantees.md`)
 //!
 //! A completed run leaves the table that a first run would write, with two exceptions. A failure to
-//! read never replaces a *result* (a row that is not an error), and a table loses more than a tenth
-//! of its results only if the user allows it (`shrinking`). Each row has a number, its *serial*,
-//! and a newer row replaces an older row with the same serial. A *deferred* row belongs to an input
-//! that may keep its earlier result, and waits outside the table until the run completes.
+//! read never replaces a result, and a table loses more than a tenth of its results only if the
+//! user allows it (`shrinking`). A newer row replaces an older row with the same serial. Deferred
+//! rows wait outside the table until the run completes.
 //!
 //! 1. `admission` compares the `settings`, and acquires the `table_lease`. No earlier writer can add
 //!    anything after that.
-//! 2. `opening` reads the indexes, and looks for `damage`. Each listed input then *claims* the
-//!    serial of its `earlier` row, and the job's log keeps these claims.
+//! 2. `opening` reads the indexes, and looks for `damage`. Each listed input then claims the serial
+//!    of its `earlier` row, and the job's log keeps these claims.
 //! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). The
 //!    writer only adds parts and `deferred` rows, so a failure leaves too many rows, never too few.
 //! 4. `closing` removes the replaced rows (`pruning`). If the job has completed, it also applies

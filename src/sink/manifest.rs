@@ -1,14 +1,8 @@
 //! `_manifest.json`, which tells people and scripts that a table is complete, and what it is.
 //!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
-//! *writer* is the node that manages the table for the job. Its *lease* is a lock file, which also
-//! records the table's settings. A result is *stale* if it stays in the table although the run
-//! could not confirm that its input still exists unchanged.
-//!
-//! A writer reads only three things from the manifest: whether dlc has written it, the format
-//! version of the whole destination, and the table's settings if the lease file is lost. It never
-//! uses the manifest's list of parts.
+//! A [writer](crate::Writer) reads only three things from the manifest: whether dlc has written it,
+//! the format version of the whole destination, and the table's settings if the lease file is lost.
+//! It never uses the manifest's list of parts.
 
 use dlc_protocol::json::{self, JsonKind};
 use dlc_protocol::parts::DestinationFile;
@@ -25,7 +19,7 @@ use crate::table_lease::TableLeaseRecord;
 const FORMAT: &str = "dlc-parts";
 pub(crate) const VERSION: u32 = 4;
 
-/// What a table writer reads of a manifest.
+/// What a writer reads of a manifest.
 #[derive(Deserialize)]
 pub(crate) struct Manifest {
     format: String,
@@ -38,8 +32,7 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// Reads the output directory's manifest. Returns `None` if the file is not a valid manifest of
-    /// dlc.
+    /// Reads the destination's manifest. Returns `None` if the file is not a valid manifest of dlc.
     pub(crate) fn read(storage: &dyn Storage) -> Result<Option<Manifest>, StorageError> {
         let manifest: Option<Manifest> = read_json(storage, DestinationFile::Manifest)?;
         Ok(manifest.filter(|manifest| manifest.format == FORMAT))
@@ -78,8 +71,8 @@ pub(crate) fn complete(record: &TableLeaseRecord, table: &Table, skipped: u64) -
 
 /// Encodes the manifest with `"complete": false` that a run writes before it changes the table. The
 /// old manifest is replaced rather than deleted, because deletions are not fenced: a writer that
-/// has lost the lease could delete its successor's manifest. A replacement is fenced, because it
-/// renames a temporary file, and the successor deletes all temporary files when it takes over.
+/// has lost the table lease could delete its successor's manifest. A replacement is fenced, because
+/// it renames a temporary file, and the successor deletes all temporary files when it takes over.
 pub(crate) fn incomplete(record: &TableLeaseRecord) -> Vec<u8> {
     encode(record, json!({ "complete": false }))
 }

@@ -14,12 +14,12 @@ use crate::destination::{DECODED_PARTS_MAX, Editor, PartRows, Schema};
 use crate::error::WriteError;
 use crate::table::Part;
 
-/// The number of Parquet parts less than half full that a table may have per node before they are
-/// merged. Merging more often would rewrite the same rows in every run. It would also pass the rows
-/// of all nodes through the writer, because each node ends a run with a small part.
+/// The number of parts less than half full that a table may have per node before they are merged.
+/// Merging more often would rewrite the same rows in every run. It would also pass the rows of all
+/// nodes through the writer, because each node ends a run with a small part.
 const SMALL_PARTS_PER_NODE: usize = 10;
 
-/// A pass that joins the small Parquet parts of a table into full parts.
+/// Joins the small parts of a table into full parts.
 pub(crate) struct Merging {
     /// The unread parts of each remaining group, oldest first.
     groups: VecDeque<VecDeque<PartName>>,
@@ -31,9 +31,8 @@ pub(crate) struct Merging {
 }
 
 impl Merging {
-    /// Selects the small Parquet files for merging, if there are too many. Superseded rows must
-    /// have been removed already, because merging could make them look newer than their
-    /// replacements.
+    /// Selects the small parts for merging, if there are too many. Superseded rows must have been
+    /// removed already, because merging could make them look newer than their replacements.
     pub(crate) fn new(editor: &Editor) -> Merging {
         let mut small =
             Vec::from_iter(editor.destination.table.parts().filter(|part| {

@@ -1,5 +1,5 @@
-//! Opens a table under a new lease: reads the index of each part, and removes the superseded files
-//! and the replaced rows that a killed run has left behind.
+//! Opens a table under a new [table lease](crate::table_lease): reads the index of each part, and
+//! removes the superseded files and the replaced rows that a killed run has left behind.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -35,7 +35,7 @@ impl Opening {
         Opening::Listing(Lister::new("", IfForeign::Continue))
     }
 
-    /// Returns how many parts the current pass has yet to read or to rewrite.
+    /// Returns how many parts the current scan has yet to read or to rewrite.
     pub(crate) fn parts_left(&self) -> usize {
         match self {
             Opening::Listing(_) => 0,
@@ -129,7 +129,8 @@ fn has_same_names(first: &SourceColumns, second: &SourceColumns) -> bool {
     first.kept.iter().map(|kept| &kept.name).eq(second.kept.iter().map(|kept| &kept.name))
 }
 
-/// Records in the lease which parts are damaged. Fails if the run is certain not to replace one.
+/// Records in the table lease which parts are damaged. Fails if the run is certain not to replace
+/// one.
 fn record_damage(editor: &mut Editor, superseded: &[PartName]) -> Result<(), WriteError> {
     let destination = &mut *editor.destination;
     let record = &destination.lease.record;

@@ -1,8 +1,7 @@
 //! The file format of a *part*: a Parquet file with some rows of a job, and their [`PartIndex`].
 //!
-//! A job with `--out DIR/` stores its parts in that directory, as a *table*, which one node manages
-//! (the *writer*). Other jobs store their parts in SDFS. *Kept* columns and values are copied from
-//! the dataset into the rows (`--keep`).
+//! A job with `--out DIR/` stores its parts in its destination, as a table. Other jobs store their
+//! parts in SDFS.
 //!
 //! The index lies between the magic number and the first row group, where Parquet readers do not
 //! look. So a part and its index appear atomically, and reading the index needs no Parquet decoder.
@@ -41,31 +40,31 @@ use crate::index::{IndexStart, Lengths};
 use crate::part_reader::PartReader;
 pub use crate::stored_index::StoredIndex;
 
-/// The maximum size of a Parquet file of a job's rows, in bytes.
+/// The maximum size of a part, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
 /// The maximum size of an index, in bytes. A full part with the longest labels needs 105 MiB.
 const INDEX_BYTES_MAX: usize = 128 << 20;
 /// The maximum size of an [`IndexStart`], whose column types take several times that in memory.
 const INDEX_START_BYTES_MAX: usize = 4 << 20;
 const MAGIC: [u8; 8] = *b"dlcpart4";
-/// dlc's own magic number for a Parquet file in SDFS, which has a [`StoredIndex`].
+/// dlc's own magic number for a part in SDFS, which has a [`StoredIndex`].
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
-/// dlc's own magic number for a Parquet file of release 0.3, which records no model.
+/// dlc's own magic number for a part of release 0.3, which records no model.
 const MAGIC_OF_0_3: [u8; 8] = *b"dlcpart3";
-/// dlc's own magic number for a Parquet file of release 0.2. Such a file stays as it is until its
-/// rows change.
+/// dlc's own magic number for a part of release 0.2. Such a file stays as it is until its rows
+/// change.
 const MAGIC_OF_0_2: [u8; 8] = *b"dlcpart2";
-/// dlc's own magic number for a Parquet file of release 0.1, which this release refuses.
+/// dlc's own magic number for a part of release 0.1, which this release refuses.
 const OUTDATED_MAGIC: [u8; 8] = *b"dlcpart1";
 /// The offset of the header, which follows Parquet's `PAR1`.
 const HEADER_START: usize = 4;
 /// The offset of the index, which follows the 88 bytes of the encoded header.
 const INDEX_START: usize = HEADER_START + 88;
 
-/// Why a file is not the Parquet part that was written. Each message can follow "because".
+/// Why a file is not the part that was written. Each message can follow "because".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DamagedPart {
-    /// The file does not begin with the header that dlc gives its Parquet files.
+    /// The file does not begin with the header that dlc gives its parts.
     #[error("it has no index, as if another program or version had rewritten it")]
     NoIndex,
     /// The file's size or content does not match its header.
@@ -130,8 +129,8 @@ impl Header {
         digit - b'0'
     }
 
-    /// Parses the index of a Parquet file of an output table. The files of a job without `--out
-    /// DIR/` have another kind of index, and are rejected.
+    /// Parses the index of a part of a table. The parts of a job without `--out DIR/` have another
+    /// kind of index, and are rejected.
     fn parse_index(&self, bytes: &[u8]) -> Result<PartIndex, DamagedPart> {
         if self.magic == STORED_MAGIC {
             return Err(DamagedPart::NoIndex);
@@ -143,7 +142,7 @@ impl Header {
     }
 }
 
-/// Encodes `rows`, which are in input order, as a Parquet file of a job with this `format`.
+/// Encodes `rows`, which are in input order, as a part of a job with this `format`.
 ///
 /// # Errors
 /// As for [`Encoder::encode`].
@@ -173,7 +172,7 @@ pub fn encode_part(
     PartIndex::new(rows, columns, lengths).encode_file(encoder, layout, rows)
 }
 
-/// Returns the rows of a Parquet part of a job with this `output`, from a table or from SDFS.
+/// Returns the rows of a part of a job with this `output`, from a table or from SDFS.
 /// `decode_parquet` gets the columns that the file should have, and the file.
 ///
 /// # Errors
@@ -193,7 +192,7 @@ pub fn decode_part<E: From<DamagedPart>>(
     Ok(index.complete(decode_parquet(output, file)?)?)
 }
 
-/// Returns the model that has computed the rows of a Parquet part of a table, if it is known.
+/// Returns the model that has computed the rows of a part of a table, if it is known.
 ///
 /// # Errors
 /// The header or the index of `file` is not as it was written.
@@ -207,7 +206,7 @@ pub(crate) fn head_of(file: &[u8]) -> Result<&[u8], DamagedPart> {
     Ok(&file[..INDEX_START + header.index_bytes as usize])
 }
 
-/// Returns `output` without the columns that `--keep` copies from the dataset.
+/// Returns `output` without its kept columns.
 fn without_kept(output: &OutputSpec) -> OutputSpec {
     OutputSpec { kept: Vec::new(), ..output.clone() }
 }
@@ -265,7 +264,7 @@ impl PartIndex {
     /// Returns the index of a whole `file`.
     ///
     /// # Errors
-    /// The file is not a Parquet part of a table, or was changed after it was written.
+    /// The file is not a part of a table, or was changed after it was written.
     pub fn of_file(file: &[u8]) -> Result<PartIndex, DamagedPart> {
         let (header, index) = Header::of_file(file)?;
         header.parse_index(index)
@@ -276,7 +275,7 @@ impl PartIndex {
         Header::parse(head, file_bytes)?.parse_index(&head[INDEX_START..])
     }
 
-    /// Adds the inputs' identifiers and the true labels to the decoded `rows` of its Parquet file.
+    /// Adds the inputs' identities and the true labels to the decoded `rows` of its part.
     ///
     /// # Errors
     /// The number of `rows` differs from the number in the index.
@@ -310,7 +309,7 @@ impl PartIndex {
         Ok(header.parse_index(&part.read(start, start + header.index_bytes)?))
     }
 
-    /// Encodes `rows` as a Parquet file, and embeds this index before the rows.
+    /// Encodes `rows` as a part, and embeds this index before the rows.
     pub(crate) fn encode_file(
         &mut self,
         encoder: &dyn Encoder,

@@ -1,8 +1,8 @@
-//! Removes the rows that newer rows replace, in one pass over the parts of a table.
+//! Removes the rows that newer rows replace, in one scan of the parts of a table.
 //!
 //! A newer row replaces an older row with the same serial. A row from a shard also replaces the
 //! rows with its name in other [revisions](crate::revisions) of the shard. Both rules depend only
-//! on the parts. The pass begins with the oldest parts, so repeating it after a failure gives the
+//! on the parts. The scan begins with the oldest parts, so repeating it after a failure gives the
 //! same result. It rewrites several parts at once.
 //!
 //! A table with `--append` collects results. If a new image has reused the path of an earlier
@@ -27,11 +27,11 @@ use crate::unclaimed::{Fate, Unclaimed};
 /// needs about five times as much memory to rewrite them.
 const BATCH_ROW_BYTES: u64 = 3 * PART_BYTES;
 
-/// A pass over the parts of a table that removes the rows that newer rows replace.
+/// A scan of the parts of a table that removes the rows that newer rows replace.
 pub(crate) struct Pruning {
     /// The search for replaced rows of shards, which ends before the first part changes.
     matching: RevisionMatching,
-    /// The parts that the pass has not reached, oldest first.
+    /// The parts that the scan has not reached, oldest first.
     candidates: VecDeque<Candidate>,
     /// The parts of the current batch whose rows are not read yet.
     unread: VecDeque<Rewrite>,
@@ -64,13 +64,13 @@ struct Rewrite {
 }
 
 impl Pruning {
-    /// Plans a pass over all parts, which also gives them one schema.
+    /// Plans a scan of all parts, which also gives them one schema.
     pub(crate) fn of_all_parts(editor: &Editor) -> Pruning {
         let parts = Vec::from_iter(editor.destination.table.parts());
         Pruning { schema: Some(editor.common_schema()), ..Pruning::new(editor, &parts) }
     }
 
-    /// Plans a pass over the parts of earlier runs.
+    /// Plans a scan of the parts of earlier runs.
     pub(crate) fn of_earlier_parts(editor: &Editor) -> Pruning {
         let first_epoch = editor.destination.lease.record.first_epoch;
         Pruning::new(editor, &Vec::from_iter(editor.destination.table.earlier(first_epoch)))

@@ -1,7 +1,6 @@
 //! The *recipe* of a run, which is its model and its options, and how two recipes differ.
 //!
-//! A *run* is one of the jobs that write to the same output table (`--out DIR/`). Recipes are
-//! compared so that a table does not mix the rows of different models by accident.
+//! Recipes are compared so that a table does not mix the rows of different models by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +11,7 @@ use dlc_protocol::precision::Precision;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// The model and the options with which one job computes its rows of an output table.
+/// The model and the options with which one run computes its rows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Recipe {
     /// The name of the model, for display only.

@@ -1,13 +1,7 @@
 //! Makes the table match the dataset, once a run has listed all inputs and written all its rows.
 //!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. The *writer* is the node that manages the table for the job. A
-//! *result* is a row that is not an error. *Deferred rows* are set aside until the end of the run,
-//! because their inputs may keep an earlier result. An input *claims* the earlier row that it keeps
-//! or replaces. An *unread path* is a file or directory that the run could not examine or read.
-//!
 //! Inputs with [deferred rows](crate::deferred) get their earlier results, and the rows of vanished
-//! inputs are removed. Rows are identified by their numbers in the table (*serials*).
+//! inputs are removed.
 //!
 //! Reconciling is idempotent: no stage deletes the deferred rows, and a row that is appended twice
 //! replaces its first copy. So the successor of a failed writer simply begins again.
@@ -38,8 +32,8 @@ enum Stage {
     /// that are not read yet.
     ReadingDeferred(Vec<DestinationFile>),
     /// Copies the earlier results that inputs keep into new rows, which have the inputs' current
-    /// names, true labels and `--keep` values. Holds the Parquet parts that remain to be searched
-    /// for these results. This run's parts come first, because their rows are newer.
+    /// names, true labels and kept values. Holds the parts that remain to be searched for these
+    /// results. This run's parts come first, because their rows are newer.
     Carrying(VecDeque<PartName>),
     /// Removes the rows that are replaced, and those whose inputs have vanished.
     Removing(Box<Pruning>, Box<Unclaimed>),
@@ -47,31 +41,30 @@ enum Stage {
     /// paths, and an input that still has an error row from an earlier run would otherwise have two
     /// rows. Holds `None` until the new error rows are written.
     Tidying(Option<Box<Pruning>>),
-    /// Counts the undecodable images that have kept their error rows. Holds the earlier Parquet
-    /// files that have errors and are not counted yet.
+    /// Counts the undecodable images that have kept their error rows. Holds the earlier parts that
+    /// have errors and are not counted yet.
     CountingErrors(Vec<PartName>),
 }
 
-/// The state of the pass that makes an output table match the dataset of a completed run.
+/// The progress of making a table match the dataset of a completed run.
 pub(crate) struct Reconciling {
     stage: Stage,
-    /// The serial numbers of the earlier rows whose inputs are still in the dataset.
+    /// The serials of the earlier rows that the run's inputs have claimed.
     claimed: RangeSet<u64>,
-    /// The serial numbers of the rows that the run has written.
+    /// The serials of the rows that the run has written.
     written: RangeSet<u64>,
-    /// The serial numbers of the rows that were set aside because their inputs may keep a result
-    /// from an earlier job. After a failover, an input may have several rows, both written and set
-    /// aside.
+    /// The serials of the deferred rows. After a failover, an input may have several rows, both
+    /// written and deferred.
     deferred_serials: RangeSet<u64>,
     /// The number of inputs that must have a row from this job. Each row is either in the table, or
     /// was set aside because its input may keep an earlier result.
     input_count: u64,
-    /// The rows that wait for a copy of an earlier result, by the serial number of that result.
+    /// The rows that wait for a copy of an earlier result, by the serial of that result.
     carried: BTreeMap<u64, Vec<Row>>,
     /// One row for each path that the job could not examine or read. These rows were set aside,
     /// because they become error rows only if the path has no earlier result.
     unread_paths: Vec<Row>,
-    /// The rows that must be appended to the output table before the work of `stage` continues.
+    /// The rows that must be appended to the table before the work of `stage` continues.
     unwritten: VecDeque<Row>,
     /// The model that has computed the rows in `unwritten`, if it is known.
     unwritten_model: Option<ModelRecord>,
@@ -216,7 +209,7 @@ impl Reconciling {
         }
     }
 
-    /// Returns whether a set-aside row for the same input as `row` has been loaded already.
+    /// Returns whether a deferred row for the same input as `row` has been loaded already.
     fn is_recorded(&self, row: &Row) -> bool {
         self.deferred_serials.contains(&identity_of(row).serial())
     }
@@ -230,8 +223,8 @@ impl Reconciling {
         self.summary.computed = self.summary.computed.saturating_sub(1);
     }
 
-    /// Fails if someone has deleted a Parquet file of the table, or a file of `DeferredRows`.
-    /// Otherwise the inputs of the lost rows could appear to have been removed from the dataset.
+    /// Fails if someone has deleted a part of the table, or a file of `DeferredRows`. Otherwise the
+    /// inputs of the lost rows could appear to have been removed from the dataset.
     fn check_rows(&self, destination: &Destination) -> Result<(), WriteError> {
         let all = serials_of(destination.table.parts());
         let is_intact = count(&(&self.written | &self.deferred_serials)) >= self.input_count
@@ -316,7 +309,7 @@ fn count_errors(
     Ok(tally)
 }
 
-/// Takes as many of `rows` as fit into one Parquet file.
+/// Takes as many of `rows` as fit into one part.
 fn take_part(rows: &mut VecDeque<Row>) -> Vec<Row> {
     let mut taken = Vec::new();
     let mut bytes = 0;

@@ -1,10 +1,9 @@
 //! The directories to which the column `file` of a table is relative.
 //!
-//! A *root* is the directory of a dataset. A row identifies its input by the hash of its path below
-//! a root, and the index of that root in the table. When a directory moves, only its root changes,
-//! and no row is rewritten. With `--append` a table has several roots, which may contain each
-//! other. A file then has a name below each root that contains it, and all of these names stand for
-//! one absolute address.
+//! A row identifies its input by the hash of its path below a root, and the index of that root in
+//! the table. When a directory moves, only its root changes, and no row is rewritten. With
+//! `--append` a table has several roots, which may contain each other. A file then has a name below
+//! each root that contains it, and all of these names stand for one absolute address.
 
 use std::collections::BTreeMap;
 
@@ -13,24 +12,24 @@ use dlc_protocol::parts::{Identity, IdentityKind};
 /// The maximum number of separators in a row's name that are tried as the end of its shard's path.
 const SHARD_DEPTH_MAX: usize = 64;
 
-/// The dataset directories (*roots*) to which the column `file` of a table is relative.
+/// The roots to which the column `file` of a table is relative.
 pub(crate) struct Roots {
-    /// The path of each dataset directory, with a trailing slash. A dataset that is a pattern of
-    /// SDFS file names has no directory, so its path is empty.
+    /// The path of each root, with a trailing slash. A dataset that is a pattern of SDFS file names
+    /// has no directory, so its path is empty.
     prefixes: Vec<String>,
     /// The inverse of `prefixes`. A directory can have several indexes, because dlc 0.2 recorded
     /// roots with their globs, which later releases strip.
     indexes: BTreeMap<String, Vec<u64>>,
-    /// The index of the running job's dataset directory in `prefixes`.
+    /// The index of the running job's root in `prefixes`.
     pub(crate) current: u64,
 }
 
 /// The name of a file or a shard relative to one of the dataset directories that the table has rows
 /// from.
 pub(crate) struct Alias {
-    /// The hash ([`Identity::key`]) of the file's path relative to the dataset directory `root`.
+    /// The hash ([`Identity::key`]) of the file's path relative to the root `root`.
     pub(crate) key: [u64; 2],
-    /// The index of the dataset directory to which the file's path is relative.
+    /// The index of the root to which the file's path is relative.
     pub(crate) root: u64,
 }
 
@@ -52,10 +51,9 @@ impl Roots {
         format!("{}{file}", self.prefix(root))
     }
 
-    /// Converts `file`, a path relative to the running job's dataset directory, to a path relative
-    /// to the dataset directory `alias.root`, which must also contain the file. With `--append`, a
-    /// table can have nested dataset directories: `a.jpg` in `/pets/cats/` is also `cats/a.jpg` in
-    /// `/pets/`.
+    /// Converts `file`, a path relative to the running job's root, to a path relative to the root
+    /// `alias.root`, which must also contain the file. With `--append`, a table can have nested
+    /// roots: `a.jpg` in `/pets/cats/` is also `cats/a.jpg` in `/pets/`.
     pub(crate) fn rename(&self, file: &str, alias: &Alias) -> String {
         let address = self.address(self.current, file);
         let renamed = address.strip_prefix(self.prefix(alias.root));
@@ -80,8 +78,8 @@ impl Roots {
     }
 
     /// Returns the hashed path of an input of the running job, or of its shard, relative to each of
-    /// the table's dataset directories that contains it. `file` is the row's `file` column. The
-    /// result is empty if the table has only one dataset directory.
+    /// the table's roots that contains it. `file` is the row's `file` column. The result is empty
+    /// if the table has only one root.
     pub(crate) fn aliases(&self, input: &Identity, file: &str) -> Vec<Alias> {
         // Most tables have one root, and searching for the path takes several hashes.
         if self.prefixes.len() < 2 {
@@ -91,8 +89,8 @@ impl Roots {
         self.aliases_of_address(&[self.prefix(self.current).as_bytes(), &path].concat())
     }
 
-    /// Returns the root with this index and its final slash. An unknown index, which a forged
-    /// Parquet file may contain, gives an empty string.
+    /// Returns the root with this index and its final slash. An unknown index, which a forged part
+    /// may contain, gives an empty string.
     fn prefix(&self, root: u64) -> &str {
         self.prefixes.get(root as usize).map_or("", String::as_str)
     }

@@ -1,5 +1,5 @@
-//! A writer's work under one lease: it reads which rows the table already has, adds the workers'
-//! parts, and closes the table.
+//! A writer's work under one [table lease](crate::table_lease): it reads which rows the table
+//! already has, adds the workers' parts, and closes the table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +20,18 @@ use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::table::{common_columns, count_results};
 use crate::table_lease::{TABLE_LEASE_TIME, TableLease};
 
-/// The pause after a Parquet file could not be read from SDFS.
+/// The pause after a part could not be read from SDFS.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of one [`Session::step`].
 pub(crate) enum Progress {
     Busy,
-    /// The step has only worked on the renewal of the lease.
+    /// The step has only worked on the renewal of the table lease.
     Renewing,
     /// There is nothing to do until this time, or until the Raft log brings new instructions.
     Idle(Time),
     Opened(Opened, Arc<EarlierRows>),
-    /// These Parquet files of the job have been added to the table, or were found to be lost.
+    /// These parts of the job have been added to the table, or were found to be lost.
     Adopted(Adopted),
     Closed(Option<PartsSummary>),
 }
@@ -42,8 +42,8 @@ enum Phase {
     Closing(Closing),
 }
 
-/// The state of the node that manages an output table, while it holds one lease (lock file) of that
-/// table. A step that fails transiently is repeated, and any other failure ends the session.
+/// The state of a writer while it holds one table lease. A step that fails transiently is repeated,
+/// and any other failure ends the session.
 pub(crate) struct Session {
     pub(crate) destination: Destination,
     phase: Phase,
@@ -60,8 +60,8 @@ impl Session {
         }
     }
 
-    /// Returns the sequence number (epoch) of this session's write lease on the table. Returns
-    /// `None` while the table is being opened or closed, and so takes no files from workers.
+    /// Returns the epoch of this session's table lease. Returns `None` while the table is being
+    /// opened or closed, and so takes no parts from workers.
     pub(crate) fn staging_epoch(&self) -> Option<u32> {
         match self.phase {
             Phase::Appending(_) => Some(self.destination.lease.epoch),
@@ -69,7 +69,7 @@ impl Session {
         }
     }
 
-    /// Returns how many parts the current pass over the table has yet to read or to rewrite.
+    /// Returns how many parts the current scan of the table has yet to read or to rewrite.
     pub(crate) fn parts_left(&self) -> usize {
         match &self.phase {
             Phase::Opening(opening) => opening.parts_left(),
@@ -78,8 +78,8 @@ impl Session {
         }
     }
 
-    /// Performs one queued file operation, or queues the next operations. `pending` are the Parquet
-    /// files of `orders` that this writer has neither added to the table nor found lost.
+    /// Performs one queued file operation, or queues the next operations. `pending` are the parts
+    /// of `orders` that this writer has neither added to the table nor found lost.
     pub(crate) fn step(
         &mut self,
         now: Time,
@@ -99,15 +99,15 @@ impl Session {
         if lease.record.is_released {
             return Ok(Progress::Closed(lease.record.table.clone()));
         }
-        // This node's log was behind when it took the lease. The job had opened the table under
-        // another lease, and has matched its inputs with the rows that it found then.
+        // This node's log was behind when it took the table lease. The job had opened the table
+        // under another lease, and has matched its inputs with the rows that it found then.
         if orders.first_epoch.is_some_and(|epoch| epoch != lease.record.first_epoch) {
             return Err(WriteError::TakenOver);
         }
         // `first_epoch` is set once the Raft log has recorded that the job has opened the table.
         lease.record.is_confirmed |= orders.first_epoch.is_some();
-        // The job may have ended while this node was cut off from the log. So the lease is left to
-        // expire while the writer waits for its confirmation.
+        // The job may have ended while this node was cut off from the log. So the table lease is
+        // left to expire while the writer waits for its confirmation.
         let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Appending(_));
         let renew_at = if is_waiting { now + TABLE_LEASE_TIME } else { lease.renew(now) };
         if !lease.is_idle() {
@@ -138,8 +138,7 @@ impl Session {
         Ok(Progress::Busy)
     }
 
-    /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept Parquet
-    /// files.
+    /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept parts.
     fn open(&mut self) -> Progress {
         let Destination { lease, table, damaged, .. } = &mut self.destination;
         let first_epoch = lease.record.first_epoch;

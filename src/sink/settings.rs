@@ -1,8 +1,4 @@
 //! What a table remembers of its runs, and which further runs it accepts.
-//!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. A *recipe* is a run's model and options, and a *root* is the
-//! directory of its dataset.
 
 use dlc_protocol::job::SourceSpec;
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
@@ -15,8 +11,8 @@ use crate::orders::WriterOrders;
 use crate::recipe::Recipe;
 use crate::roots::Roots;
 
-/// The model, options and dataset of an output table. They are stored in the table's directory, in
-/// `_manifest.json` and in the lease file, which gives one node the right to change the table.
+/// The model, options and dataset of a table. They are stored in `_manifest.json` and in the file
+/// of the table lease.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Settings {
     #[serde(flatten)]
@@ -24,8 +20,8 @@ pub(crate) struct Settings {
     /// The models and options that `--allow-change model` has replaced, oldest first. Their rows
     /// may still be in the table.
     pub(crate) earlier_models: Vec<Recipe>,
-    /// The [`SettingsTag`] in the names of all Parquet files. It is hexadecimal text, because JSON
-    /// tools round large numbers.
+    /// The [`SettingsTag`] in the names of all parts. It is hexadecimal text, because JSON tools
+    /// round large numbers.
     tag: String,
     /// The dataset of the latest run.
     dataset: String,
@@ -124,8 +120,8 @@ impl Settings {
         Ok(self)
     }
 
-    /// Makes `root` the current dataset directory. An unknown root replaces the table's only root
-    /// if the dataset `has_moved`, and is added otherwise.
+    /// Makes `root` the current root. An unknown root replaces the table's only root if the dataset
+    /// `has_moved`, and is added otherwise.
     fn change_root(&mut self, root: String, has_moved: bool) -> Result<(), WriteError> {
         if has_moved && !self.roots.contains(&root) {
             // With several roots, it is unclear which one has moved. A wrong guess would replace

@@ -1,13 +1,9 @@
 //! Keeps a table from losing many of its results by accident.
 //!
-//! A *run* is one of the jobs that write to the same output table (`--out DIR/`). A *result* is a
-//! row that is not an error.
-//!
 //! An emptied list, a truncated shard or a missing mount can look exactly like a deliberate
 //! deletion. No rule recognizes all such accidents, but each of them makes the table much smaller.
-//! So the results of vanished inputs are *protected* if the table would shrink by more than a
-//! tenth: they stay in the table, and are reported as stale, until the user gives `--allow-change
-//! size`.
+//! So the results of vanished inputs are protected if the table would shrink by more than a tenth:
+//! they stay in the table, and are reported as stale, until the user gives `--allow-change size`.
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::parts::TableChange;
@@ -32,9 +28,9 @@ pub(crate) fn is_too_few(editor: &Editor, results: u64) -> bool {
     loss > FREE_LOSS && loss > baseline / 10
 }
 
-/// Counts the results that the run has written, and the earlier results that it has matched with
-/// inputs (`claimed`) and left in place. Earlier results also stay if the run could not read their
-/// directory or shard. They are not counted, because finding them requires reading Parquet files.
+/// Counts the results that the run has written, and the earlier results that its inputs have
+/// `claimed` and left in place. Earlier results also stay if the run could not read their directory
+/// or shard. They are not counted, because finding them requires reading parts.
 pub(crate) fn count_confirmed_results(editor: &Editor, claimed: &RangeSet<u64>) -> u64 {
     let first_epoch = editor.destination.lease.record.first_epoch;
     let earlier = editor.destination.table.earlier(first_epoch);

@@ -1,13 +1,8 @@
-//! A worker's side of adding a part to a table: it *stages* the part, by storing it in the
-//! destination under a temporary name.
+//! A worker's side of adding a part to a table: it stages the part in the destination.
 //!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. The *writer* is the node that manages the table for the
-//! job. The writer holds a *lease*, a lock file whose number (*epoch*) rises with each acquisition.
-//!
-//! A worker needs no lease, because readers ignore staged files, and only the writer renames them.
-//! So a worker that is paused at any step can leave only a staged file, which the next holder of
-//! the lease deletes.
+//! A worker needs no [table lease](crate::table_lease), because readers ignore staged files, and
+//! only the writer renames them. So a worker that is paused at any step can leave only a staged
+//! file, which the next holder of the lease deletes.
 
 use dlc_protocol::held::{PartOrder, StagingArea};
 use dlc_protocol::parts::DestinationFile;
@@ -20,31 +15,29 @@ use crate::environment::{Storage, StorageError};
 use crate::part::head_of;
 use crate::table_lease::TableLeaseRecord;
 
-/// Why a worker cannot store a Parquet file under its temporary name. Each message can follow
-/// "cannot write to DESTINATION: ".
+/// Why a worker cannot stage a part. Each message can follow "cannot write to DESTINATION: ".
 #[derive(Debug, thiserror::Error)]
 pub enum StagingError {
     /// An access has failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The node that manages the table has been replaced or has finished, or it sees a different
-    /// directory at this path than the worker does.
+    /// The writer has been replaced or has finished, or it sees a different directory at this path
+    /// than the worker does.
     #[error("this node does not see the current lease of the job there")]
     NoLease,
 }
 
-/// The next access to the output directory.
+/// The next access to the destination.
 #[derive(Clone, Copy)]
 enum Step {
-    /// Reads the lease, to check that this node sees the same directory as the table writer.
+    /// Reads the table lease, to check that this node sees the same directory as the writer.
     CheckBefore,
     Create,
-    /// Reads the lease again, to check that a table writer will still rename or delete the file.
+    /// Reads the table lease again, to check that a writer will still rename or delete the file.
     CheckAfter,
 }
 
-/// The state machine with which a worker stores one Parquet file in an output directory, under a
-/// temporary name.
+/// The state machine with which a worker stages one part.
 pub struct Staging {
     area: StagingArea,
     blob: Blob,
@@ -56,8 +49,7 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Begins to store the `content` of the Parquet file that the coordinator's `order` asks for,
-    /// under a temporary name.
+    /// Begins to stage the `content` of the part that the coordinator's `order` asks for.
     ///
     /// # Panics
     /// If `content` is not a result of [`encode_part`](crate::part::encode_part).
@@ -72,7 +64,7 @@ impl Staging {
     /// description for the Raft log.
     ///
     /// # Errors
-    /// The Parquet file is not stored, and no further step may be made.
+    /// The part is not stored, and no further step may be made.
     pub fn step(
         &mut self,
         storage: &dyn Storage,

@@ -1,28 +1,26 @@
-//! The index of a Parquet file of rows (a *part*) that stays in SDFS, because its job has no output
-//! directory. *Kept* values are copied from the dataset into the rows (`--keep`).
+//! The index of a [part](crate::part) that stays in SDFS, because its job has no destination.
 
 use dlc_protocol::outcome::RowBytes;
 use dlc_protocol::results::Row;
 use serde::{Deserialize, Serialize};
 
-/// The index of a Parquet file in SDFS: the input index, the true label and the copied dataset
-/// values of each row.
+/// The index of a part in SDFS: the input index, the true label and the kept values of each row.
 #[derive(Serialize, Deserialize)]
 pub struct StoredIndex(#[serde(deserialize_with = "crate::index::per_row")] Vec<IndexEntry>);
 
 #[derive(Serialize, Deserialize)]
 struct IndexEntry {
-    /// The index of the row's input in the job, by which readers merge the job's Parquet files.
+    /// The index of the row's input in the job, by which readers merge the job's parts.
     index: u32,
     truth: Option<String>,
-    /// The encoded values of the columns that the job copies from its dataset. They are not Parquet
-    /// columns, because their types are final only once the whole dataset is listed. The Parquet
-    /// file may be written before that, and is never rewritten.
+    /// The encoded values of the kept columns. They are not Parquet columns, because their types
+    /// are final only once the whole dataset is listed. The part may be written before that, and is
+    /// never rewritten.
     kept: Option<RowBytes>,
 }
 
 impl StoredIndex {
-    /// Indexes `rows`, and moves their true labels and copied dataset values into the index.
+    /// Indexes `rows`, and moves their true labels and kept values into the index.
     pub(crate) fn take_from(rows: &mut [Row]) -> StoredIndex {
         let entries = rows.iter_mut().map(|row| IndexEntry {
             index: row.index,
@@ -32,8 +30,8 @@ impl StoredIndex {
         StoredIndex(entries.collect())
     }
 
-    /// Fills in the input index, the true label and the `--keep` values of the Parquet file's
-    /// decoded `rows`. Returns `None` if this index has a different number of rows.
+    /// Fills in the input index, the true label and the kept values of the part's decoded `rows`.
+    /// Returns `None` if this index has a different number of rows.
     pub(crate) fn complete(self, mut rows: Vec<Row>) -> Option<Vec<Row>> {
         if rows.len() != self.0.len() {
             return None;

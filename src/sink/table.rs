@@ -9,8 +9,8 @@ use rangemap::RangeSet;
 
 use crate::index::{Lengths, PartIndex, Span};
 
-/// A Parquet file of the table and its index. To save memory, the index lacks the name hashes and
-/// the true labels, which have an element per row.
+/// A part of the table and its index. To save memory, the index lacks the name hashes and the true
+/// labels, which have an element per row.
 pub(crate) struct Part {
     pub(crate) file: PartFile,
     pub(crate) index: PartIndex,
@@ -31,8 +31,8 @@ impl Part {
 }
 
 /// Returns columns whose types are wide enough for all `parts`, or `None` if there are no parts. If
-/// a shard needs a wider type for a column that is copied from the dataset, the older parts keep
-/// the narrower type until the end of that run.
+/// a shard needs a wider type for a kept column, the older parts keep the narrower type until the
+/// end of that run.
 pub(crate) fn common_columns<'a>(
     parts: impl DoubleEndedIterator<Item = &'a Part> + Clone,
 ) -> Option<SourceColumns> {
@@ -62,12 +62,12 @@ pub(crate) fn range_set(ranges: impl Iterator<Item = Range<u64>>) -> RangeSet<u6
     joined.into_iter().collect()
 }
 
-/// Returns the serial numbers of all rows in `parts`.
+/// Returns the serials of all rows in `parts`.
 pub(crate) fn serials_of<'a>(parts: impl Iterator<Item = &'a Part>) -> RangeSet<u64> {
     parts.flat_map(|part| part.serials.iter().cloned()).collect()
 }
 
-/// Returns the serial numbers of the rows in `parts` that are not errors.
+/// Returns the serials of the results in `parts`.
 pub(crate) fn result_serials<'a>(parts: impl Iterator<Item = &'a Part>) -> RangeSet<u64> {
     let spans = parts.flat_map(|part| &part.index.spans);
     range_set(spans.filter(|span| !span.is_error).map(Span::serials))

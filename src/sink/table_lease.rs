@@ -1,7 +1,7 @@
 //! The right to change a destination, and the fence that keeps earlier writers out.
 //!
-//! A writer acquires the lease by creating the lease file with the next number (*epoch*), which
-//! only one writer can do. It changes a file in three steps, and its successor begins with two:
+//! A writer acquires the table lease by creating the lease file with the next epoch, which only one
+//! writer can do. It changes a file in three steps, and its successor begins with two:
 //!
 //! | the writer | its successor |
 //! |---|---|
@@ -10,11 +10,11 @@
 //! | 3. renames the staged file | |
 //!
 //! Whenever the writer is paused, either its check fails, or the successor has deleted what it
-//! would rename. So safety needs no clock: the lease's time only decides when a successor may
+//! would rename. So safety needs no clock: the table lease's time only decides when a successor may
 //! begin.
 //!
 //! For a new part, a worker makes the first step. The same fence holds, because the writer checks
-//! its lease only after it has read the staged file.
+//! its table lease only after it has read the staged file.
 //!
 //! A writer may record more progress in its lease file until its successor has deleted the staged
 //! files. So the successor reads the old lease again afterwards, and deletes it only once its own
@@ -24,7 +24,7 @@
 //! and its content is never needed again: see [`destination`](crate::destination).
 //!
 //! An access that fails transiently stays at the front of the queue. The fence holds for a pause of
-//! any length, so the access can be repeated without a new lease.
+//! any length, so the access can be repeated without a new table lease.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -41,22 +41,21 @@ use crate::environment::{Storage, StorageError};
 use crate::error::WriteError;
 use crate::settings::Settings;
 
-/// How often the lease is renewed. A second job that waits for the lease to expire fails as soon as
-/// it sees a renewal, provided that the lease has `is_confirmed` set.
+/// How often the table lease is renewed. A second job that waits for the lease to expire fails as
+/// soon as it sees a renewal, provided that the lease has `is_confirmed` set.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
-/// Another run may take over a lease that it has seen unchanged for this long.
+/// Another run may take over a table lease that it has seen unchanged for this long.
 pub(crate) const TABLE_LEASE_TIME: Duration = Duration::from_secs(30);
 
 /// The content of a lease file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TableLeaseRecord {
-    /// The unique id of the run (the job) that holds the lease. All its writers share this id.
+    /// The id of the run that holds the table lease. All its writers share this id.
     pub(crate) run: String,
     pub(crate) job: u64,
     /// The number of writer assignments of the job, up to and including this holder's.
     pub(crate) generation: u32,
-    /// The number of the job's first lease of the table. The files of earlier jobs have lower
-    /// numbers.
+    /// The epoch of the run's first table lease. The files of earlier runs have lower epochs.
     pub(crate) first_epoch: u32,
     pub(crate) renewals: u64,
     /// Whether the writer has seen in the Raft log that its job has opened the table. Until then,
@@ -82,8 +81,8 @@ pub(crate) struct TableLeaseRecord {
 }
 
 /// What a run has copied so far to `_removed/`, the backup of the results that it removes from the
-/// table. The lease records this, so that the next writer neither copies results twice nor loses
-/// their count.
+/// table. The table lease records this, so that the next writer neither copies results twice nor
+/// loses their count.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Removals {
     pub(crate) results: u64,
@@ -94,8 +93,8 @@ pub(crate) struct Removals {
 }
 
 impl TableLeaseRecord {
-    /// Reads the newest valid lease among the lease files with the sorted numbers `leases`. An
-    /// incomplete file is safe to skip, because its writer has done nothing under that lease.
+    /// Reads the newest valid table lease among the lease files with the sorted numbers `leases`.
+    /// An incomplete file is safe to skip, because its writer has done nothing under that lease.
     pub(crate) fn read_latest(
         storage: &dyn Storage,
         leases: &[u32],
@@ -137,21 +136,21 @@ enum Attempt {
 enum Action {
     /// Writes contents under temporary names.
     Stage(VecDeque<(DestinationFile, Vec<u8>)>),
-    /// Fails if another writer has acquired a lease since [`Action::Sweep`].
+    /// Fails if another writer has acquired a table lease since [`Action::Sweep`].
     Check,
     Rename {
         renames: VecDeque<Rename>,
         attempt: Attempt,
     },
     Delete(VecDeque<DestinationFile>),
-    /// Fails unless this lease is the highest, and queues the deletion of the files that were
+    /// Fails unless this table lease is the highest, and queues the deletion of the files that were
     /// staged under earlier leases.
     Sweep,
-    /// Queues the deletion of the Parquet files that workers have left under temporary names, and
-    /// that the Raft log has never committed.
+    /// Queues the deletion of the staged parts that the Raft log has never committed.
     SweepUncommitted,
-    /// Reads the older lease files with these numbers, and queues their deletion. If a file records
-    /// more progress of this run, such as its final summary, copies that progress into this lease.
+    /// Reads the older lease files with these epochs, and queues their deletion. If a file records
+    /// more progress of this run, such as its final summary, copies that progress into this table
+    /// lease.
     Inherit(Vec<u32>),
 }
 
@@ -167,14 +166,13 @@ impl Action {
     }
 }
 
-/// The state of a lease's renewal.
+/// The state of a table lease's renewal.
 enum Renewal {
     DueAt(Time),
     Queued,
 }
 
-/// An acquired lease (an expiring lock) on an output table, and the queue of file operations that
-/// its holder has yet to carry out.
+/// An acquired table lease, and the queue of file operations that its holder has yet to carry out.
 pub(crate) struct TableLease {
     pub(crate) epoch: u32,
     pub(crate) record: TableLeaseRecord,
@@ -184,8 +182,8 @@ pub(crate) struct TableLease {
 }
 
 impl TableLease {
-    /// Creates the lease file with the number `epoch`, and queues the steps that lock out earlier
-    /// holders. Returns `None` if another writer was faster.
+    /// Creates the lease file for `epoch`, and queues the steps that lock out earlier holders.
+    /// Returns `None` if another writer was faster.
     pub(crate) fn acquire(
         storage: &dyn Storage,
         epoch: u32,
@@ -228,7 +226,7 @@ impl TableLease {
         self.actions.extend([Action::Stage(staged), Action::Check, rename]);
     }
 
-    /// Queues a check of the lease, and then the `renames` of files that this node has read.
+    /// Queues a check of the table lease, and then the `renames` of files that this node has read.
     pub(crate) fn rename_all(&mut self, renames: Vec<Rename>) {
         if !failpoints::is_active(Failpoint::RenameAfterLeaseLost) {
             self.actions.push_back(Action::Check);
@@ -276,8 +274,8 @@ impl TableLease {
         matches!(self.renewal, Renewal::Queued)
     }
 
-    /// Queues the release of the lease, after which another run may begin at once. `table` has the
-    /// totals of the final table, or is `None` if the run has not finished the table.
+    /// Queues the release of the table lease, after which another run may begin at once. `table`
+    /// has the totals of the final table, or is `None` if the run has not finished the table.
     pub(crate) fn release(&mut self, table: Option<PartsSummary>) {
         self.record.is_released = true;
         self.record.table = table;
@@ -292,7 +290,7 @@ impl TableLease {
     }
 
     /// Performs the next queued action, or one batch of its files. After an error that is not
-    /// transient, the lease must not be used any more.
+    /// transient, the table lease must not be used any more.
     pub(crate) fn step(&mut self, batches: Batches) -> Result<(), WriteError> {
         let Some(mut action) = self.actions.pop_front() else { return Ok(()) };
         let result = self.perform(&mut action, batches);
@@ -357,9 +355,9 @@ impl TableLease {
     /// Checks that no successor exists. It reads two files, because a listing of a directory takes
     /// longer with each part.
     ///
-    /// The first successor creates the next lease, and old leases are deleted in ascending order.
-    /// So if the next lease is missing, and this lease is still there afterwards, the next lease
-    /// has never existed.
+    /// The first successor creates the next table lease, and old leases are deleted in ascending
+    /// order. So if the next lease is missing, and this lease is still there afterwards, the next
+    /// lease has never existed.
     fn check(&self, storage: &dyn Storage) -> Result<(), WriteError> {
         if failpoints::is_active(Failpoint::DeposedWriterPublishes) {
             return Ok(());
@@ -372,7 +370,8 @@ impl TableLease {
                 Err(StorageError::Missing) => None,
                 result => result?,
             };
-        // A writer that was paused before it acquired its lease may have created the file anew.
+        // A writer that was paused before it acquired its table lease may have created the file
+        // anew.
         let is_own = stored.is_some_and(|stored| {
             stored.run == self.record.run && stored.generation == self.record.generation
         });
@@ -417,13 +416,13 @@ impl TableLease {
                 self.save_record();
             }
         }
-        // Each lease has an action of its own, because `check` relies on their order.
+        // Each table lease has an action of its own, because `check` relies on their order.
         self.actions.extend(files.map(|file| Action::Delete([file].into())));
         Ok(())
     }
 }
 
-/// Lists the files that were staged under the leases up to `epoch_max`.
+/// Lists the files that were staged under the table leases up to `epoch_max`.
 fn list_staged(
     storage: &dyn Storage,
     epoch_max: u32,

@@ -1,12 +1,8 @@
-//! Decides what becomes of the *unclaimed* rows: the rows of earlier runs that no input of a
-//! completed run has matched or replaced.
+//! Decides what becomes of the unclaimed rows: the rows of earlier runs that no input of a
+//! completed run has claimed.
 //!
-//! A job's output table (`--out DIR/`) consists of Parquet files, called *parts*. Each job that
-//! writes to the table is a *run*. A *result* is a row that is not an error. A *member* is an image
-//! in a shard, such as a tar archive, and an *entry* is an address in a list of images.
-//!
-//! The inputs of unclaimed rows have vanished, unless they lie at or below an *unread path*, which
-//! the run could not examine or read. Such results stay in the table, and are counted as *stale*.
+//! The inputs of unclaimed rows have vanished, unless they lie at or below an unread path. Such
+//! results stay in the table, and are counted as stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +36,7 @@ pub(crate) enum VanishedResults {
     Protect,
 }
 
-/// Whether a row of an earlier run stays in the output table when a new run completes.
+/// Whether a row of an earlier run stays in the table when a new run completes.
 pub(crate) enum Fate {
     Stays,
     /// The row moves to `_removed/`.
@@ -51,9 +47,9 @@ pub(crate) enum Fate {
 
 /// Decides, from what a completed run has listed, which rows of earlier runs stay in the table.
 pub(crate) struct Unclaimed {
-    /// The serial numbers of the earlier rows whose inputs are still in the dataset.
+    /// The serials of the earlier rows that the run's inputs have claimed.
     claimed: RangeSet<u64>,
-    /// The number of this run's first lease of the table. Earlier runs' parts have lower epochs.
+    /// The epoch of this run's first table lease. Earlier runs' parts have lower epochs.
     first_epoch: u32,
     is_appending: bool,
     vanished: VanishedResults,
@@ -67,11 +63,11 @@ pub(crate) struct Unclaimed {
     /// Maps the absolute path or URL of each file or directory that the job could not read to its
     /// index in `unread_paths`. For a glob that matches nothing, the key is its literal prefix.
     by_address: BTreeMap<String, usize>,
-    /// The position in `unread_paths` of a path that may be or contain a list of images. A row does
-    /// not record which list it came from, so if there is such a path, the earlier results of all
-    /// list entries stay in the table.
+    /// The position in `unread_paths` of a path that may be or contain a list. A row does not
+    /// record which list it came from, so if there is such a path, the earlier results of all list
+    /// entries stay in the table.
     unread_list: Option<usize>,
-    /// The paths that this job could not read, but for which an earlier job's result stays in the
+    /// The paths that this job could not read, but for which an earlier run's result stays in the
     /// table. These paths get no error row.
     used: BTreeSet<String>,
     /// Counts, by reason, the earlier results that stay in the table although this job could not
@@ -134,15 +130,15 @@ impl Unclaimed {
         }
     }
 
-    /// Returns whether the Parquet file `part` may have earlier rows that no input of this run has
-    /// matched or `replaced`, and for which [`Unclaimed::judge`] must decide whether they stay.
+    /// Returns whether `part` may have earlier rows that no input of this run has claimed or
+    /// `replaced`, and for which [`Unclaimed::judge`] must decide whether they stay.
     pub(crate) fn concerns(&self, part: &Part, replaced: &RangeSet<u64>) -> bool {
         if part.file.name.epoch >= self.first_epoch {
             return false;
         }
         // With `--append` and no unread path, no result can leave or become stale. Only the error
-        // rows for the problems that an earlier listing has found (*faults*) are dropped, so a part
-        // without such rows need not be read.
+        // rows for the faults of an earlier listing are dropped, so a part without such rows need
+        // not be read.
         if self.is_appending && self.unread_paths.is_empty() {
             return part.index.spans.iter().any(|span| span.first.kind.is_fault());
         }

@@ -1,9 +1,9 @@
 //! The *writer* of a job: the state machine, on one node at a time, that changes the job's table.
 //!
 //! A step that fails transiently, as when a bucket throttles requests, is repeated after a pause
-//! and with fewer accesses at once. The writer keeps its lease and its state meanwhile. After any
-//! other failure that a retry may fix, such as a full disk, the writer drops what it knows about
-//! the files and acquires the next lease, as a successor would.
+//! and with fewer accesses at once. The writer keeps its [table lease](crate::table_lease) and its
+//! state meanwhile. After any other failure that a retry may fix, such as a full disk, the writer
+//! drops what it knows about the files and acquires the next lease, as a successor would.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,28 +22,28 @@ use crate::pacing::Pacing;
 use crate::session::{Progress, Session};
 use crate::table_lease::TABLE_LEASE_TIME;
 
-/// The interval between polls of the table's lease while another job holds it.
+/// The interval between polls of the table lease while another job holds it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failure that is not transient.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// A table writer that is not stuck reports at least this often.
+/// A writer that is not stuck reports at least this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a table writer tells its node.
+/// What a writer tells its node.
 #[derive(Clone, Debug)]
 pub struct WriterReport {
     /// The job whose table is written.
     pub job: JobId,
     /// What the coordinator needs to know.
     pub status: WriterStatus,
-    /// The index of the rows of earlier runs. It is sent once, when the output directory is opened.
+    /// The index of the rows of earlier runs. It is sent once, when the destination is opened.
     pub earlier: Option<Arc<EarlierRows>>,
 }
 
 enum State {
-    /// The writer checks the output directory, and tries to acquire its lease.
+    /// The writer checks the destination, and tries to acquire its table lease.
     Admission(Box<Admission>),
-    /// The writer holds the lease, and may change the table.
+    /// The writer holds the table lease, and may change the table.
     Session(Box<Session>),
     Ended,
 }
@@ -54,9 +54,8 @@ pub struct Writer {
     orders: WriterOrders,
     state: State,
     status: WriterStatus,
-    /// Whether this writer has failed to read a worker's temporary file in the output directory, so
-    /// that workers must use SDFS instead. See
-    /// [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
+    /// Whether this writer has failed to read a staged part, so that workers must use SDFS instead.
+    /// See [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
     is_staging_broken: bool,
     /// The lookup index of the rows of earlier runs, until it is moved into a `WriterReport`.
     earlier: Option<Arc<EarlierRows>>,
@@ -68,7 +67,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Creates a table writer that has not looked at its output directory yet.
+    /// Creates a writer that has not looked at its destination yet.
     pub fn new(orders: WriterOrders) -> Writer {
         Writer {
             status: WriterStatus { generation: orders.generation, ..WriterStatus::default() },
@@ -94,7 +93,7 @@ impl Writer {
     }
 
     /// Makes one step, which may block and changes at most one batch of independent files. Returns
-    /// the time of the next step, which is `now` unless the table writer is waiting.
+    /// the time of the next step, which is `now` unless the writer is waiting.
     pub fn step(&mut self, now: Time, environment: &dyn Environment) -> Time {
         let batches = self.pacing.batches(environment);
         let next = match self.try_step(now, batches) {
@@ -140,7 +139,7 @@ impl Writer {
         let orders = &self.orders;
         match &mut self.state {
             // Without a `first_epoch`, the job has ended before it opened the table or computed a
-            // row, so it need not wait for a lease.
+            // row, so it need not wait for a table lease.
             State::Admission(_) if orders.goal == Goal::Abandon && orders.first_epoch.is_none() => {
                 self.end(WriterActivity::Closed(None));
             }
@@ -189,7 +188,8 @@ impl Writer {
     /// step.
     ///
     /// A failure that is not transient stays in the status until rows are written, or a stall
-    /// replaces it. A new lease does not clear it, because a full disk may have room for a lease.
+    /// replaces it. A new table lease does not clear it, because a full disk may have room for a
+    /// lease.
     fn handle_progress(&mut self, now: Time, progress: Progress) -> Time {
         // A renewal may succeed while the storage still refuses the step that has failed.
         if !matches!(progress, Progress::Renewing) {
@@ -231,7 +231,7 @@ impl Writer {
         self.state = State::Ended;
     }
 
-    /// Reports `error`, and starts over by acquiring the table's lease again. If no retry can help,
+    /// Reports `error`, and starts over by acquiring the table lease again. If no retry can help,
     /// releases the lease and ends instead.
     fn handle_error(&mut self, error: &WriteError, batches: Batches) {
         let activity = error.to_activity(&self.orders.parts.root);
@@ -242,7 +242,7 @@ impl Writer {
             return;
         }
         if let State::Session(mut session) = state {
-            // If this fails, the next run waits for the lease to expire.
+            // If this fails, the next run waits for the table lease to expire.
             let lease = &mut session.destination.lease;
             lease.release(None);
             while !lease.is_idle() {
@@ -255,7 +255,7 @@ impl Writer {
     }
 }
 
-/// Returns the Parquet files in `orders` that `status` reports neither as written nor as lost.
+/// Returns the parts in `orders` that `status` reports neither as written nor as lost.
 fn unhandled_parts<'a>(orders: &'a WriterOrders, status: &WriterStatus) -> Vec<&'a PendingPart> {
     let handled = BTreeSet::from_iter(status.written.iter().chain(&status.lost));
     orders.pending.iter().filter(|part| !handled.contains(&part.file.blob.id)).collect()

@@ -1,7 +1,5 @@
 //! Resolves the entries of a list to absolute paths, S3 addresses or URLs. Resolving an entry
 //! grants no access to it: [`Shares`](crate::Shares) decides what may be read.
-//!
-//! A *list* is a dataset file, such as a CSV file, whose *entries* are the paths or URLs of images.
 
 use std::borrow::Cow;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Adds up the sizes of the shards that a listing has not reached, for the job's progress.
 //!
 //! The coordinator pauses a listing while a few hundred shards are unread, so it learns of the last
-//! shard only near the end of the job. The census is a second pass over the directory that runs
-//! ahead of the listing. It keeps only a sum, so it has no effect on which inputs the job finds.
+//! shard only near the end of the job. The census is a second walk of the directory that runs ahead
+//! of the listing. It keeps only a sum, so it has no effect on which inputs the job finds.
 
 use std::time::Instant;
 

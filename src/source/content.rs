@@ -1,8 +1,5 @@
 //! Errors in the content of a shard. They are defined here and not in the `shards` module, because
 //! the `error` module needs them too.
-//!
-//! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. To
-//! *keep* a column or a tar member is to copy its values to the output, with `--keep`.
 
 use dlc_protocol::address::redact;
 use dlc_protocol::kept::TypeConflict;
@@ -118,7 +115,7 @@ pub enum ContentError {
          or too many fields or levels: convert it"
     )]
     UnsupportedType(String),
-    /// The type of a column of `--keep` cannot be unified with its type in the other shards.
+    /// The type of a kept column cannot be unified with its type in the other shards.
     #[error(transparent)]
     OtherType(#[from] TypeConflict),
 }
@@ -160,17 +157,17 @@ pub enum LineError {
     /// The record's arrays and objects have more than this many levels.
     #[error("is nested more than {0} levels deep: flatten it")]
     TooDeep(usize),
-    /// The value of this column of `--keep` has no common type with its values in other lines.
+    /// The value of this kept column has no common type with its values in other lines.
     #[error(
         "has a value of `{0}` whose type differs from that in other lines, is mixed, or is too \
          large: write the column with one type"
     )]
     OtherType(String),
-    /// With this line, a value of a column of `--keep` would be too large for a table.
+    /// With this line, a value of a kept column would be too large for a table.
     #[error("cannot be kept, because {0}")]
     KeptColumnTooLarge(TypeConflict),
-    /// The record's values for `--keep` exceed this many bytes, when counted once for each image
-    /// address in the record.
+    /// The record's kept values exceed this many bytes, when counted once for each image address in
+    /// the record.
     #[error("has more than {0} bytes of kept values: keep less")]
     KeptTooLarge(usize),
     /// The record's array of addresses is longer than this.

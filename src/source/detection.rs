@@ -13,14 +13,10 @@
 //! | up to 10 images, or no more images than shards | shards |
 //! | anything else | it is refused, because either could be meant |
 //!
-//! These heuristics can guess wrong for a small directory. So a run that updates an existing
-//! output table never changes between images and shards while the directory still has files of the
-//! kind that its table was computed from. The run reads those files again, or is refused if the
-//! other files dominate.
-//!
-//! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. The
-//! *root* is the directory or bucket prefix that holds the dataset. A job *keeps* columns if
-//! `--keep` copies them to the output.
+//! These heuristics can guess wrong for a small directory. So a run that updates an existing table
+//! never changes between images and shards while the directory still has files of the kind that its
+//! table was computed from. The run reads those files again, or is refused if the other files
+//! dominate.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +106,7 @@ impl Source {
         self.with_shards(census.shards)
     }
 
-    /// Returns the format from which an earlier run computed the job's output table.
+    /// Returns the format from which an earlier run computed the job's table.
     fn earlier_format(&self) -> Option<Format> {
         self.selection.run?.earlier_format
     }

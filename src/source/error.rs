@@ -1,8 +1,5 @@
 //! The errors of a [`Store`](crate::Store). They concern either a single file, or this machine's
-//! access to a whole share (a location given with `--share`).
-//!
-//! The *root* is the directory or bucket prefix that holds the dataset. A *list* is a dataset file,
-//! such as a CSV file, whose *entries* are the paths or URLs of images.
+//! access to a whole share.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -103,7 +100,7 @@ pub enum FileError {
     /// The request for the object has failed.
     #[error(transparent)]
     Download(Box<S3Error>),
-    /// A list of images names a path or an address that no `--share` covers.
+    /// A list names a path or an address that no `--share` covers.
     #[error("the path or address is not shared: add its directory or prefix with --share")]
     NotShared,
     /// The path or address that the entry of a list names does not exist.
@@ -113,10 +110,10 @@ pub enum FileError {
         /// quotes, so that such errors form one group in a summary.
         tried: String,
     },
-    /// A URL in a list of images has a user name or query parameters, but no scheme.
+    /// A URL in a list has a user name or query parameters, but no scheme.
     #[error("the entry is a URL without a scheme: begin it with https: or http:")]
     NoScheme,
-    /// An address in a list of images has an unsupported scheme.
+    /// An address in a list has an unsupported scheme.
     #[error(transparent)]
     Scheme(#[from] SchemeError),
     /// The file that the entry of a list names has more than this many bytes.
@@ -200,7 +197,7 @@ pub enum RootError {
         /// The underlying error.
         cause: Errno,
     },
-    /// An access to this directory or bucket has made no progress for this long.
+    /// An access to this share has made no progress for this long.
     #[error(
         "cannot read {0}, which has not responded for {seconds} s: check its disk or network share",
         seconds = .1.as_secs()

@@ -1,8 +1,7 @@
 //! Selects the image files of a listing, by their extension or their first bytes.
 //!
 //! A `RootError` concerns the whole dataset and ends the listing. A `FileError` concerns only one
-//! entry. A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of
-//! addresses.
+//! entry.
 
 use std::path::Path;
 use std::sync::Arc;

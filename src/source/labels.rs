@@ -1,7 +1,6 @@
 //! The ground-truth labels of the files in a directory.
 //!
-//! That directory is the dataset's *root*. Here, a *split* is a subset such as `train` or `test`.
-//! An input's *key* is its path below the root.
+//! That directory is the dataset's root. Here, a *split* is a subset such as `train` or `test`.
 
 use std::collections::HashMap;
 use std::io::{Read, Take};

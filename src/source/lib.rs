@@ -10,7 +10,7 @@
 //! | [`Downloader`] | the images at the URLs of a list |
 //! | [`Labels`] | their ground-truth labels |
 //! | [`Writable`] | the directories and buckets to which a node's owner lets it write tables |
-//! | [`RecordedModel`] | the model that the Parquet files of a table of results record |
+//! | [`RecordedModel`] | the model that the parts of a table record |
 //! | [`http`], [`Backoff`] | the settings and retries of HTTP, also for the model hub |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
 //!
@@ -21,9 +21,7 @@
 //! job cannot read a file, the kind of error does not matter: the scheduler finds out whether the
 //! file, the node or the storage is at fault.
 //!
-//! The *root* is the directory or bucket prefix that holds the dataset. Nodes check that they see
-//! the same root by comparing a few of its files, the [`witnesses`]. A *list* is a dataset file,
-//! such as a CSV file, whose *entries* are the paths or URLs of images.
+//! Nodes check that they see the same root by comparing its [`witnesses`].
 
 mod address;
 mod alternatives;

@@ -1,11 +1,9 @@
-//! Lists a dataset in *pages*: batches of files that the listing node sends to the coordinator.
+//! Lists a dataset in pages.
 //!
-//! The *root* is the directory or bucket prefix that holds the dataset. Each image in it is an
-//! input. A shard, such as a tar archive, is reported only as a *cursor*: a position from which any
-//! node can list its inputs.
+//! Each image below the root is an input. A shard is reported only as a cursor, from which any node
+//! can list its inputs.
 //!
-//! `selection.run` is set if the job has `--out DIR/`. Each input then gets an *identity*, by which
-//! a repeated run of the job finds the input's row in that table.
+//! `selection.run` is set if the job has `--out DIR/`. Each input then gets an identity.
 
 use std::time::{Duration, Instant};
 
@@ -89,7 +87,7 @@ impl Listing {
         self.source.store()
     }
 
-    /// Returns where the next page of the listing begins.
+    /// Returns where the next page begins.
     pub fn cursor(&self) -> &Cursor {
         &self.cursor
     }
@@ -115,8 +113,7 @@ impl Listing {
                 || Instant::now() >= deadline
         })?;
         if is_first {
-            // The first page also describes the dataset: its columns, and the sample files
-            // (witnesses) by which other nodes check that they see the same directory.
+            // The first page also describes the dataset: its columns, and its witnesses.
             page.findings.survey = Some(Survey {
                 witnesses: witnesses::choose(&self.source, &files),
                 labelled_files: self.labels.table_length(),
@@ -158,8 +155,7 @@ impl Listing {
         self.source.files()?.take(PAGE_SHARDS_MAX).collect()
     }
 
-    /// Returns `count` inputs after the cursor, to reproduce an earlier page of the listing that
-    /// had as many.
+    /// Returns `count` inputs after the cursor, to reproduce an earlier page that had as many.
     ///
     /// # Errors
     /// As for [`Listing::next_page`].

@@ -1,9 +1,8 @@
 //! Finds the image of a row again, from the row's `file`.
 //!
-//! That column holds the input's *key*: a path, `ARCHIVE/MEMBER`, `SHARD#ROW`, or an entry of a
-//! list of addresses. The *root* is the directory or bucket prefix that holds the dataset. A
-//! `Locator` says where the image's bytes are. A key that leads to no image, or to another version
-//! than the row has recorded, is reported as `FileError::Changed`.
+//! That column holds the input's key: a path, `ARCHIVE/MEMBER`, `SHARD#ROW`, or an entry. A key
+//! that leads to no image, or to another version than the row has recorded, is reported as
+//! `FileError::Changed`.
 
 use std::collections::HashMap;
 use std::path::{Component, Path};

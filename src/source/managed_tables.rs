@@ -1,7 +1,7 @@
 //! Refuses the Parquet files of Delta, Hudi and Iceberg tables, which also hold deleted rows.
 //!
 //! A dataset may name a partition of a table, or a directory of tables. So each directory on the
-//! path of a shard is examined, including those above the dataset's own directory, its *root*.
+//! path of a shard is examined, including those above the root.
 
 use std::path::{Path, PathBuf};
 

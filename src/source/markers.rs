@@ -42,8 +42,8 @@ pub struct ClientView {
 }
 
 impl ClientView {
-    /// Writes a marker of `run` at the destination `root`, or else reads its newest lease. Creates
-    /// no directory. The view is empty if neither is possible.
+    /// Writes a marker of `run` at the destination `root`, or else reads its newest table lease.
+    /// Creates no directory. The view is empty if neither is possible.
     pub fn record(root: &str, run: RunId) -> ClientView {
         if is_in_bucket(root) {
             let root = root.to_string();

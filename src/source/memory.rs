@@ -1,8 +1,7 @@
 //! The [`Store`] of a single file in memory: a list of image paths or URLs that a client has
 //! uploaded, because the nodes cannot see it.
 //!
-//! Other stores detect changes by a file's *stamp*, its size and revision. This file never changes,
-//! so its revision is always 0.
+//! This file never changes, so the revision in its stamp is always 0.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! Unlike `*`, a range such as `{000..127}` promises each of its numbers, and `{train,valid}` each
 //! of its [`alternatives`]. A missing path gets an error row, or keeps the rows that an earlier run
-//! has written for it. Those rows are found by the path's *identity*, which only a job with
+//! has written for it. Those rows are found by the path's identity, which only a job with
 //! `--out DIR/` needs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ const NAMED_PATHS_MAX: usize = 5;
 struct MissingPath {
     /// The path or the glob, relative to the root of the dataset.
     key: String,
-    /// Which rows of earlier jobs are kept: those at or below a literal path (`Unread`), or those
+    /// Which rows of earlier runs are kept: those at or below a literal path (`Unread`), or those
     /// that a glob may match (`Missing`).
     kind: IdentityKind,
 }

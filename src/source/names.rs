@@ -1,5 +1,5 @@
 //! Tells from a file's name whether it is an image or a shard, and whether a directory walk skips
-//! it. A *shard* is a file that contains or lists many images, such as a tar archive.
+//! it.
 
 use std::ffi::OsStr;
 use std::path::Path;

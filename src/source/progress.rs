@@ -30,7 +30,7 @@ pub(crate) fn record_progress() {
 }
 
 /// Runs `work` with stall detection suspended for the calling I/O thread. `work` must have a time
-/// limit of its own, and must not access the store (the dataset's directory or bucket).
+/// limit of its own, and must not access the store.
 pub(crate) fn without_stalling<T>(work: impl FnOnce() -> T) -> T {
     enter(Phase::Computing);
     // The progress of requests to another store must not start the clock again.

@@ -1,6 +1,5 @@
-//! Lists the next *page*, or batch, of a dataset's files in the background. Meanwhile, the
-//! coordinator checks the previous page for results of earlier runs, and commits it to the Raft
-//! log.
+//! Lists the next page in the background. Meanwhile, the coordinator checks the previous page for
+//! results of earlier runs, and commits it to the Raft log.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
@@ -15,7 +14,7 @@ use crate::threads::{IoThreads, Operation};
 /// How often a waiting thread checks whether the listing has stalled.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
-/// A page of a dataset's listing that an I/O thread is producing in the background.
+/// A page that an I/O thread is producing in the background.
 pub struct ReadAhead {
     cursor: Cursor,
     operation: Operation,
@@ -36,9 +35,9 @@ impl ReadAhead {
         Some(ReadAhead { cursor, operation: threads.submit(list).ok()?, result })
     }
 
-    /// Waits for the page of the dataset's listing, and returns it with the listing. Returns `None`
-    /// if it does not begin at `cursor`, or has failed: the caller should list it again, because
-    /// the fault may be gone by now.
+    /// Waits for the page, and returns it with the listing. Returns `None` if it does not begin at
+    /// `cursor`, or has failed: the caller should list it again, because the fault may be gone by
+    /// now.
     pub fn finish(self, cursor: &Cursor) -> Option<(Listing, ListedPage)> {
         while self.cursor == *cursor && self.operation.check().is_ok() {
             match self.result.recv_timeout(POLL_PERIOD) {

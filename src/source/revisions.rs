@@ -1,10 +1,8 @@
 //! Finds the revisions of the files and objects that a list names, so that a later run notices when
 //! a file has changed. A URL has no revision: once it has a row, it is not downloaded again.
 //!
-//! A *list* is a dataset file, such as a CSV file, whose *entries* are the paths or URLs of images.
-//! A file's *stamp* is its size and its revision, which comes from its modification time or ETag.
-//! The stamp becomes part of the entry's *identity*, by which a later run finds the entry's row.
-//! Only jobs with `--out DIR/` have identities.
+//! The file's stamp becomes part of the entry's identity. Only jobs with `--out DIR/` have
+//! identities.
 
 use std::collections::BTreeMap;
 

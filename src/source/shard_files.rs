@@ -1,7 +1,6 @@
 //! Selects the files that are shards, as Spark does below the directory of a table.
 //!
-//! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. A
-//! skipped entry is only counted, whereas a failed entry gets an error row.
+//! A skipped entry is only counted, whereas a failed entry gets an error row.
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -1,9 +1,6 @@
 //! The directories, buckets and URLs that a node may read.
 //!
-//! Each is a *share*, given with `--share`. The *root* is the directory or bucket prefix that holds
-//! the dataset. A *list* is a dataset file, such as a CSV file, whose *entries* are the paths or
-//! URLs of images. A *private node* is the temporary node that `dlc infer` starts if no cluster
-//! runs.
+//! Each is a share, given with `--share`.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -145,8 +142,8 @@ impl Shares {
         Downloader::new(self.web.clone())
     }
 
-    /// Reads the file, S3 object or URL at `address`, which comes from a list of images such as a
-    /// CSV file. May block.
+    /// Reads the file, S3 object or URL at `address`, which comes from a list such as a CSV file.
+    /// May block.
     ///
     /// # Errors
     /// The address is not shared, or cannot be read.
@@ -162,15 +159,15 @@ impl Shares {
         store.read_whole(&path, bytes_max).map_err(|error| name_if_missing(address, error))
     }
 
-    /// Returns the size and revision of the file or S3 object at `address`, which comes from a list
-    /// of images. May block.
+    /// Returns the size and revision of the file or S3 object at `address`, which comes from a
+    /// list. May block.
     pub(crate) fn stamp_address(&self, address: &str) -> Result<FileStamp, SourceError> {
         let (store, path) = self.locate(address)?;
         store.stamp(&path).map_err(|error| name_if_missing(address, error))
     }
 
-    /// Opens the shared directory or prefix that contains an absolute path or an S3 address, and
-    /// returns the path below it.
+    /// Opens the share that contains an absolute path or an S3 address, and returns the path below
+    /// it.
     pub(crate) fn locate(
         &self,
         address: &str,

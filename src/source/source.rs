@@ -1,9 +1,4 @@
 //! The dataset of one job: a selection of the files in a store.
-//!
-//! The *root* is the directory or bucket prefix that holds the dataset. A *share* is a directory or
-//! bucket prefix that the node may read (`--share`). A *shard* is a file with many inputs: a tar
-//! archive, a Parquet file or a list of addresses. A `Locator` says where the image of one input
-//! is.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -97,7 +92,7 @@ impl Source {
         Source { decompressors: decompressors.clone(), ..self }
     }
 
-    /// Returns the directory or bucket prefix that holds the dataset.
+    /// Returns the store of the root.
     pub fn store(&self) -> &dyn Store {
         &*self.store
     }
@@ -161,9 +156,8 @@ impl Source {
     }
 }
 
-/// Returns whether `path` is a file of the job's own output table, whose Parquet files have `tag`
-/// in their names. Such files are recognized by their names, because links can lead to them in many
-/// ways.
+/// Returns whether `path` is a file of the job's own table, whose parts have `tag` in their names.
+/// Such files are recognized by their names, because links can lead to them in many ways.
 fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
     let path = path.as_path();
     // Parquet files that were removed from the table are in a subdirectory, so the last two

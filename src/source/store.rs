@@ -1,8 +1,7 @@
 //! Access to a directory or a bucket, independent of the dataset's format: a store lists files, and
 //! reads ranges of their bytes.
 //!
-//! A file's *stamp* is its size and revision (from its modification time or ETag). Reads compare
-//! stamps to detect that a file has changed since it was listed.
+//! Reads compare stamps to detect that a file has changed since it was listed.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -23,8 +22,7 @@ const PART_BYTES_MAX: u64 = 8 << 20;
 /// [`Store::peek`] asks for this many names.
 pub(crate) const PEEKED_NAMES: usize = 100;
 
-/// The files below a root, which is a directory or a prefix in a bucket. All methods that return a
-/// `Result` may block.
+/// The files below a root. All methods that return a `Result` may block.
 pub trait Store: Send + Sync {
     /// Returns the path or the address of the root.
     fn path(&self) -> &Path;

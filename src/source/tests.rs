@@ -1,5 +1,4 @@
-//! Tests on real directories: listing, labels, confinement to the shared directories, and witnesses
-//! (the sample files by which nodes check that they see the same directory).
+//! Tests on real directories: listing, labels, confinement to the shares, and witnesses.
 
 mod selection;
 

@@ -2,11 +2,10 @@
 //!
 //! A system call on a network mount cannot be interrupted, so its caller waits elsewhere, and gives
 //! up on an operation that has been *silent* for some time. The functions of this crate record
-//! their progress, so a large file on a slow link is not silent. The share has *stalled* when all
-//! of its threads are stuck.
+//! their progress, so a large file on a slow link is not silent. The [share](crate::shares) has
+//! *stalled* when all of its threads are stuck.
 //!
-//! A *share* is a directory or bucket prefix that the node may read (`--share`). Each share has its
-//! own threads, so a hung mount does not block other shares.
+//! Each share has its own threads, so a hung mount does not block other shares.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -23,7 +22,7 @@ use crate::progress::{CURRENT, Phase, SharedPhase, record_progress};
 /// A thread ends after this long without work.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
-/// The size and the timeout of the thread pool for one directory or bucket.
+/// The size and the timeout of the thread pool for one share.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
     /// The maximum number of threads, unless `threads_per_core` allows more.
@@ -85,8 +84,7 @@ impl Operation {
     }
 }
 
-/// The I/O threads for one directory or bucket prefix of `--share`. They start on demand, and
-/// nobody joins them. Clones are cheap.
+/// The I/O threads for one share. They start on demand, and nobody joins them. Clones are cheap.
 #[derive(Clone)]
 pub struct IoThreads(Arc<Pool>);
 

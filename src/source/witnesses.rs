@@ -1,15 +1,13 @@
-//! Recognizes a dataset's directory or bucket prefix, its *root*, on another machine by a few of
-//! its files, the *witnesses*. Device and inode numbers differ between machines, and so may the S3
-//! endpoints.
+//! Recognizes a root on another machine by a few of its files, the *witnesses*. Device and inode
+//! numbers differ between machines, and so may the S3 endpoints.
 //!
 //! A missing witness may just have been deleted, so the node may still read inputs. The witnesses
 //! detect two faults that cause no read error: a node with a different directory would list the
 //! wrong files, and a node with different contents under the same names, sizes and times would
 //! compute wrong rows.
 //!
-//! A file's *stamp* is its size and its revision, which comes from its modification time or ETag. A
-//! *repeated run* is a job whose output table (`--out DIR/`) has rows of an earlier job. It assumes
-//! that equal stamps mean equal contents anyway, so it compares only the stamps.
+//! A repeated run assumes that equal stamps mean equal contents anyway, so it compares only the
+//! stamps.
 
 use dlc_protocol::listing::{Access, FilePart, FileStamp, RelativePath, WITNESSES_MAX, Witness};
 use dlc_protocol::types::Digest;
@@ -54,8 +52,7 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     Ok(Digest::of(&dlc_protocol::encode(&(paths, files, witness))))
 }
 
-/// Chooses up to [`WITNESSES_MAX`] witnesses, spread evenly over `files`. Other nodes compare these
-/// sample files to check that they see the same directory.
+/// Chooses up to [`WITNESSES_MAX`] witnesses, spread evenly over `files`.
 pub(crate) fn choose(source: &Source, files: &[FilePart]) -> Vec<Witness> {
     let parts = files.chunks(files.len().div_ceil(WITNESSES_MAX).max(1));
     parts.filter_map(|part| first_witness(source, part)).collect()
@@ -79,8 +76,8 @@ fn first_witness(source: &Source, files: &[FilePart]) -> Option<Witness> {
     None
 }
 
-/// Compares `root` with the directory that was listed, of which the `witnesses` are sample files.
-/// Files may have changed since they were listed, so one match is enough for [`Access::Ready`].
+/// Compares `root` with the directory that was listed, by its `witnesses`. Files may have changed
+/// since they were listed, so one match is enough for [`Access::Ready`].
 ///
 /// # Errors
 /// A witness has the expected size and time, but a different content. Sizes and times then do not

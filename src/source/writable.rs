@@ -1,7 +1,4 @@
-//! The directories and buckets below which a node may write output tables.
-//!
-//! A *destination* is the directory or bucket prefix of one table (`--out DIR/`). Its *manifest* is
-//! the file that describes the table.
+//! The directories and buckets below which a node may write tables.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,17 +44,15 @@ impl Writable {
         Ok(Writable { directories, addresses, s3: s3.map(Arc::new) })
     }
 
-    /// Returns the directories and S3 addresses, normalized like the path of an output table.
+    /// Returns the directories and S3 addresses, normalized like a destination.
     pub fn paths(&self) -> Vec<String> {
         let directories = self.directories.paths.iter().map(|path| path.display().to_string());
         directories.chain(self.addresses.iter().cloned()).collect()
     }
 
-    /// Returns each ancestor of `root` that is an output table itself, with the content of the
-    /// manifest file that describes it, for
+    /// Returns each ancestor of `root` that is a table itself, with its `_manifest.json`, for
     /// [`Environment::read_outer_manifests`](dlc_sink::Environment::read_outer_manifests). The
-    /// ancestors need not be writable: the temporary node that `dlc infer` starts if no cluster
-    /// runs may write only to `root`.
+    /// ancestors need not be writable: a temporary node may write only to `root`.
     pub fn read_outer_manifests(&self, root: &str) -> Vec<(String, Vec<u8>)> {
         let range = ByteRange { offset: 0, length: MANIFEST_BYTES_MAX };
         let read = |path: &str| match self.s3.clone() {
@@ -70,8 +65,8 @@ impl Writable {
         paths.filter_map(|path| read(&path).map(|manifest| (path, manifest))).collect()
     }
 
-    /// Returns a storage handle that can change only the files of the output table at `root`. Does
-    /// not block.
+    /// Returns a storage handle that can change only the files of the table at `root`. Does not
+    /// block.
     ///
     /// # Errors
     /// `root` is not normalized, or is not below a writable path.

@@ -13,7 +13,7 @@ use crate::schema::Schema;
 
 /// Encodes `outcomes` as a complete Arrow IPC stream with one record batch. It has the columns of a
 /// job's Parquet output, except for `file`. An embedding whose length differs from that in `schema`
-/// becomes an error row. `schema` must have no columns that `--keep` copies from the dataset.
+/// becomes an error row. `schema` must have no kept columns.
 ///
 /// # Errors
 /// A row does not have this schema.

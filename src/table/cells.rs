@@ -1,7 +1,4 @@
 //! What a table shows in each column of one row, whatever its format.
-//!
-//! A *ranking* is a list of the best classes, best first. *Kept* columns are the columns that
-//! `--keep` copies from the dataset to the output.
 
 use dlc_protocol::kept::KeptType;
 use dlc_protocol::outcome::{Outcome, RowBytes};
@@ -19,12 +16,12 @@ pub(crate) enum Cell<'a> {
     Value(&'a Column, &'a Value),
     /// The top-k entries that this column shows, best first.
     Ranking(&'a Column, &'a [Value]),
-    /// A value that is copied from the dataset, with the type of its column.
+    /// A kept value, with the type of its column.
     Kept(&'a KeptType, &'a Value),
 }
 
-/// One decoded row: the input's name, the model's results (`record`) or the error, and the values
-/// that `--keep` copies from the dataset (`kept`).
+/// One decoded row: the input's name, the model's results (`record`) or the error, and the `kept`
+/// values.
 pub(crate) struct Cells<'a> {
     file: &'a str,
     record: Record,

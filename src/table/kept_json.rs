@@ -1,5 +1,5 @@
-//! Renders *kept* values, which `--keep` copies from the dataset, for CSV and JSON Lines. What JSON
-//! has no type for becomes a string.
+//! Renders [kept values](dlc_protocol::kept) for CSV and JSON Lines. What JSON has no type for
+//! becomes a string.
 
 use base64::Engine as _;
 use dlc_protocol::kept::{KeptType, Representation};
@@ -13,8 +13,7 @@ use crate::record::Value;
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const DAY_NANOSECONDS: i128 = 86_400_000_000_000;
 
-/// Converts a value that was copied from the dataset to JSON. Returns `None` if `value` does not
-/// fit the type `kind`.
+/// Converts a kept value to JSON. Returns `None` if `value` does not fit the type `kind`.
 pub(crate) fn to_json(kind: &KeptType, value: &Value) -> Option<Json> {
     Some(match (kind, value) {
         (_, Value::Null) => Json::Null,

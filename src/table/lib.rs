@@ -1,8 +1,8 @@
 //! Result rows and their tables, for clients and nodes alike.
 //!
-//! A *postprocessor* turns a model's output tensors into results. It declares a [`Schema`], and
-//! encodes a [`Record`] for each image. The cluster carries those bytes without looking at them. A
-//! [`TableWriter`] renders them as CSV, JSON Lines or Parquet, with these columns:
+//! A postprocessor declares a [`Schema`], and encodes a [`Record`] for each image. The cluster
+//! carries those bytes without looking at them. A [`TableWriter`] renders them as CSV, JSON Lines
+//! or Parquet, with these columns:
 //!
 //! | column | value |
 //! |---|---|

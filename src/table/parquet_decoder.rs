@@ -1,8 +1,6 @@
 //! Decodes the rows that [`parquet_encoder`](crate::parquet_encoder) has encoded.
 //!
 //! The decoder of Parquet trusts the sizes in a file, so a node calls this only in a sandbox.
-//!
-//! *Kept* columns are the columns that `--keep` copies from the dataset to the output.
 
 use arrow_array::RecordBatch;
 use dlc_protocol::kept::{KeptColumn, SLOTS_MAX};

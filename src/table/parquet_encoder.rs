@@ -1,8 +1,4 @@
 //! Encodes rows as Parquet, one row group at a time.
-//!
-//! *Kept* columns are the columns that `--keep` copies from the dataset to the output. The *plain*
-//! schema has the types that Parquet stores, and the *declared* schema has the richer Arrow types
-//! for the file's metadata.
 
 use arrow_array::{RecordBatch, make_array};
 use arrow_schema::{Schema as ArrowSchema, SchemaRef};
@@ -33,9 +29,9 @@ const ROW_GROUP_BYTES: usize = 16 << 20;
 const BATCH_ROWS: usize = 1024;
 /// Buffered rows are converted to Arrow arrays once they have this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// Buffered rows are converted to Arrow arrays once their values for `--keep` take this many array
-/// elements ([`Slots`]). `BATCH_BYTES` is not enough, because a null is tiny in a buffered row, but
-/// can take many array elements.
+/// Buffered rows are converted to Arrow arrays once their kept values take this many array elements
+/// ([`Slots`]). `BATCH_BYTES` is not enough, because a null is tiny in a buffered row, but can take
+/// many array elements.
 const BATCH_SLOTS: usize = 1 << 20;
 
 pub(crate) struct ParquetEncoder {
@@ -52,8 +48,8 @@ pub(crate) struct ParquetEncoder {
     batch: Vec<Vec<Value>>,
     batch_bytes: usize,
     batch_slots: usize,
-    /// The number of Arrow array slots that a value of each field takes. Only the columns of
-    /// `--keep` count.
+    /// The number of Arrow array slots that a value of each field takes. Only the kept columns
+    /// count.
     slots: Vec<Slots>,
     group_bytes: usize,
     /// Whether a vector's length has differed from its column's length. The file then declares

@@ -6,13 +6,12 @@ use serde::{Deserialize, Serialize};
 
 /// The value of one column in one row.
 ///
-/// A value that `--keep` copies from the dataset must stay valid if another shard widens the type
-/// of its column. So its variant does not depend on the exact type: integers and dates (in days)
-/// are `Integer`, floats are `Double`, structs are `Fields`, and a map is a `List` of `Struct`.
+/// A kept value must stay valid if another shard widens the type of its column. So its variant does
+/// not depend on the exact type: integers and dates (in days) are `Integer`, floats are `Double`,
+/// structs are `Fields`, and a map is a `List` of `Struct`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Value {
-    /// A null. Inside a list or a struct, it occurs only in optional fields and in values that
-    /// `--keep` copies from the dataset.
+    /// A null. Inside a list or a struct, it occurs only in optional fields and in kept values.
     Null,
     /// A [`ColumnType::Text`](crate::ColumnType::Text).
     Text(String),

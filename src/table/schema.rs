@@ -1,7 +1,4 @@
 //! The names and types of the columns of a table.
-//!
-//! A *postprocessor* turns a model's output tensors into the result columns. *Kept* columns are the
-//! columns that `--keep` copies from the dataset to the output.
 
 use std::collections::BTreeSet;
 
@@ -105,8 +102,7 @@ impl Column {
 pub struct Schema {
     /// The columns of the model's results.
     pub columns: Vec<Column>,
-    /// The columns that are copied from the dataset. A row stores their values separately from the
-    /// model's results.
+    /// The kept columns. A row stores their values separately from the model's results.
     pub kept: Vec<KeptColumn>,
 }
 
@@ -116,18 +112,18 @@ pub(crate) enum Field<'a> {
     File,
     Error,
     Column(&'a Column),
-    /// A column that is copied from the dataset, with its position in the record of kept values.
+    /// A kept column, with its position in the record of kept values.
     Kept(usize, &'a KeptColumn),
 }
 
 impl Schema {
-    /// Creates a schema without columns that are copied from the dataset.
+    /// Creates a schema without kept columns.
     pub fn new(columns: Vec<Column>) -> Schema {
         Schema { columns, ..Schema::default() }
     }
 
-    /// Sets the columns that are copied from the dataset. A column whose name is taken gets the
-    /// prefix `input_`. Names are compared ignoring case, as in Spark and DuckDB.
+    /// Sets the kept columns. A column whose name is taken gets the prefix `input_`. Names are
+    /// compared ignoring case, as in Spark and DuckDB.
     pub fn keeping(mut self, kept: &[KeptColumn]) -> Schema {
         self.kept.clear();
         let names = self.fields().map(|field| field.name().into()).chain(self.csv_header());
@@ -166,7 +162,7 @@ impl Schema {
         })
     }
 
-    /// Drops all but the scalar columns, which make up `JOB.csv`, the job's result file in SDFS.
+    /// Drops all but the scalar columns, which make up the job's result file.
     pub fn scalars(mut self) -> Schema {
         self.columns.retain(|column| column.kind.is_scalar());
         self
@@ -185,7 +181,7 @@ impl Schema {
     }
 
     /// Iterates over all columns in table order: `file`, the scalar results, `error`, the other
-    /// results, and the columns that are copied from the dataset.
+    /// results, and the kept columns.
     pub(crate) fn fields(&self) -> impl Iterator<Item = Field<'_>> {
         let columns = |are_scalar| {
             let columns = self.columns.iter();

@@ -1,8 +1,7 @@
 //! Encodes rows as CSV and as JSON.
 //!
-//! *Kept* columns are the columns that `--keep` copies from the dataset to the output. A *ranking*
-//! is a list of the best classes. CSV flattens it into numbered columns from the second rank on,
-//! because the best class is already in the columns `label` and `confidence`.
+//! CSV flattens a ranking into numbered columns from the second rank on, because the best class is
+//! already in the columns `label` and `confidence`.
 
 use std::borrow::Cow;
 
@@ -50,9 +49,8 @@ fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
     }
 }
 
-/// Formats a value that was copied from the dataset as a CSV field. Lists, structs and maps are
-/// JSON. Text that looks like a spreadsheet formula is not escaped, because joins with the dataset
-/// need the exact value.
+/// Formats a kept value as a CSV field. Lists, structs and maps are JSON. Text that looks like a
+/// spreadsheet formula is not escaped, because joins with the dataset need the exact value.
 fn kept_csv_field<'a>(kind: &KeptType, value: &'a Value) -> Cow<'a, [u8]> {
     if matches!(value, Value::Null | Value::Double(_)) {
         return csv_field(Some(value));

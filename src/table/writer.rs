@@ -93,8 +93,7 @@ impl TableLayout {
         self.format
     }
 
-    /// Returns the layout of `JOB.csv`, a job's result file in SDFS: the scalar columns of
-    /// `schema`, as CSV.
+    /// Returns the layout of a job's result file: the scalar columns of `schema`, as CSV.
     pub fn plain_csv(schema: Schema) -> TableLayout {
         TableLayout { format: TableFormat::Csv, schema: schema.scalars() }
     }
@@ -152,7 +151,7 @@ impl<W: Write> TableWriter<W> {
         writer
     }
 
-    /// Appends a row, with the values that `--keep` copies from the dataset.
+    /// Appends a row, with its kept values.
     ///
     /// # Errors
     /// The output fails, or a row does not have the table's schema. With Parquet, a later call may

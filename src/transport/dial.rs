@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, TcpKeepalive, Type};
 
 use crate::secure::{Channel, Keyring};
 
-// An idle connection to a dead host is closed after 10 s plus three probes, 3 s apart.
+// An idle connection to a dead host is closed after 10 s plus three keepalive probes, 3 s apart.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_PROBES: u32 = 3;
@@ -90,7 +90,7 @@ fn handshake(
     Ok(channel)
 }
 
-/// Opens connections to nodes for transferring file contents (blobs), directly or through a relay.
+/// Opens connections to nodes for transferring blobs, directly or through a relay.
 ///
 /// A client behind a tunnel, a forwarded port or a firewall reaches some nodes only through the
 /// node that it is attached to, which then acts as a relay.

@@ -1,7 +1,5 @@
 //! Network transport between cluster processes: binding and dialing sockets, encryption
 //! ([`secure`]), and streaming blobs to ([`push`]) and from ([`pull`]) nodes.
-//!
-//! A *blob* is the contents of one version of an SDFS file.
 
 mod dial;
 pub mod pull;

@@ -1,10 +1,8 @@
-//! Downloads blobs from their replicas, for `get`, `download_data`, repairs, models and task
-//! inputs.
+//! Downloads [blobs](dlc_protocol::types::Blob) from their replicas, for `get`, `download_data`,
+//! repairs, models and task inputs.
 //!
 //! Each blob is read from one node. If that node fails or sends corrupt data, the download restarts
 //! at the next replica. After a digest mismatch, the node is asked to verify its replica.
-//!
-//! A *blob* is the contents of one version of an SDFS file.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -135,8 +133,7 @@ pub struct Pulled<E> {
     pub sink_error: Option<E>,
 }
 
-/// Downloads file contents (blobs) with failover between replicas, and caches connections for
-/// reuse.
+/// Downloads blobs with failover between replicas, and caches connections for reuse.
 pub struct Puller {
     dialer: Dialer,
     /// The id of this node, which is never chosen as a source. `None` for a client.

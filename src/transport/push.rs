@@ -6,8 +6,7 @@
 //! state besides the blobs. The sans-I/O state machine [`Push`] makes these decisions, and is
 //! shared with the simulator.
 //!
-//! A *blob* is the contents of one version of an SDFS file. A *push* uploads blobs to several
-//! nodes, its *targets*. Failpoints are deliberate bugs that only the simulator enables.
+//! A push uploads blobs to several nodes, its targets.
 
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
@@ -131,8 +130,7 @@ impl Push {
     }
 }
 
-/// A source of file contents (blobs) that can be read repeatedly, even while they are still
-/// arriving.
+/// A source of blobs that can be read repeatedly, even while they are still arriving.
 pub trait BlobSource {
     /// The error of a failed read.
     type Error;

@@ -1,5 +1,5 @@
 //! Chooses the number of compute threads, which decode images in this process and run models in its
-//! subprocesses (*runners*).
+//! runners.
 //!
 //! The limits on prefetching and on requests in flight are multiples of this number.
 

@@ -1,4 +1,4 @@
-//! Locks between processes: `flock`, or a lease on file systems without it.
+//! Locks between processes: `flock`, or an expiring lock file on file systems without it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -11,8 +11,8 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use crate::links::{self, Opening};
 
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
-/// Time after its last renewal at which a lease file, the substitute for `flock`, expires. It
-/// allows for clock skew, and for the attribute caching of network file systems.
+/// Time after its last renewal at which an [`ExpiringLock`] expires. It allows for clock skew, and
+/// for the attribute caching of network file systems.
 const EXPIRY_TIME: Duration = Duration::from_secs(90);
 
 /// An exclusive lock between processes, which is released on drop or when the process ends.
@@ -46,17 +46,16 @@ impl FileLock {
         }
     }
 
-    /// Locks the file `path` like [`FileLock::try_new`], but falls back to a lease file if the file
-    /// system has no locks.
+    /// Locks the file `path` like [`FileLock::try_new`], but falls back to an expiring lock if the
+    /// file system has no locks.
     ///
-    /// A process that is paused for long loses its lease without noticing, so use this function
-    /// only for work that can be repeated. All machines must mount the file system with the same
-    /// locking support, because a lock and a lease do not exclude each other.
+    /// A process that is paused for long loses its expiring lock without noticing, so use this
+    /// function only for work that can be repeated. All machines must mount the file system with
+    /// the same locking support, because `flock` and an expiring lock do not exclude each other.
     ///
     /// # Errors
     ///
-    /// Fails if the lock file, the lease file or the thread that renews the lease cannot be
-    /// created.
+    /// Fails if a file, or the thread that renews the expiring lock, cannot be created.
     pub fn try_new_or_expiring(path: &Path) -> io::Result<Option<FileLock>> {
         match FileLock::try_new(path) {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
@@ -83,15 +82,15 @@ impl Drop for FileLock {
 #[derive(Debug)]
 struct ExpiringLock {
     path: PathBuf,
-    /// The inode number of the lease file. The renewal thread keeps the file open, so no other file
-    /// can get this number.
+    /// The inode number of the file. The renewal thread keeps the file open, so no other file can
+    /// get this number.
     inode: u64,
     /// The stop signal of the renewal thread, which exits when this sender is dropped.
     _renewal: Sender<()>,
 }
 
 impl ExpiringLock {
-    /// Acquires the lease file `path`. Returns `None` if another holder's lease has not expired.
+    /// Acquires the lock file `path`. Returns `None` if another holder's lock has not expired.
     fn try_new(path: PathBuf) -> io::Result<Option<ExpiringLock>> {
         let renewed = path.metadata().and_then(|metadata| metadata.modified());
         match renewed.map(|time| time.elapsed()) {
@@ -99,7 +98,7 @@ impl ExpiringLock {
                 let _ = fs::remove_file(&path);
             }
             // The modification time is in the future, because the holder's clock is ahead. Reset
-            // it, so that the lease of a dead holder expires on time by this machine's clock.
+            // it, so that the lock of a dead holder expires on time by this machine's clock.
             Ok(Err(_)) => {
                 let file = links::open_for_writing(&path, Opening::Existing);
                 let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
@@ -123,7 +122,7 @@ impl ExpiringLock {
 
 impl Drop for ExpiringLock {
     fn drop(&mut self) {
-        // After a long pause of this process, the file may belong to the next holder of the lease.
+        // After a long pause of this process, the file may belong to the next holder of the lock.
         if self.path.metadata().is_ok_and(|metadata| metadata.ino() == self.inode) {
             let _ = fs::remove_file(&self.path);
         }

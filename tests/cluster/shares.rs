@@ -105,7 +105,7 @@ fn a_job_reports_the_faults_of_files_and_outlasts_those_of_nodes() {
     lab.cluster.wait_for_members(1);
 
     // Block a file of the first task, which then waits for some seconds. The file is not among the
-    // sample files (witnesses) by which nodes recognize the directory.
+    // witnesses.
     let stall = Stall::new([lab.at("share/root/digit1.png")].into_iter());
     lab.cluster.ok("n1", &["infer", "lenet", &lab.text("share/root"), "4"]);
     wait_until("all is listed", TIMEOUT, || lab.first_job("job_stats")["total"] == DIGITS + 2);

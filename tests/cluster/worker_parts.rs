@@ -1,5 +1,5 @@
-//! Workers buffer their rows and write them as Parquet files (parts). These tests check what that
-//! costs, and what is lost when a node stops.
+//! Workers hold their rows and write them as parts. These tests check what that costs, and what is
+//! lost when a node stops.
 
 use std::fs;
 use std::net::Ipv4Addr;

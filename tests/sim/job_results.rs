@@ -1,6 +1,6 @@
 //! Checks of the files that jobs write. Each file is committed with enough replicas (guarantee P3).
-//! The result files (parts) of a job have exactly one correct row per input (P7), and a readable
-//! input gets no error row (P19).
+//! The parts of a job have exactly one correct row per input (P7), and a readable input gets no
+//! error row (P19).
 
 use std::collections::BTreeSet;
 

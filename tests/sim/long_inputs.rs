@@ -109,7 +109,7 @@ fn long_inputs_stay_on_their_nodes_and_leave_time_for_another_job() {
 }
 
 /// Replays a seed in which a new coordinator must have a long input computed again after it has
-/// become a canary (an input that is reread to tell an outage from a bad file).
+/// become a canary.
 #[test]
 fn a_long_canary_that_has_lost_its_row_is_finished() {
     let mut sim = Sim::with_plan(82, false, |_| {});

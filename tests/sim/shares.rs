@@ -32,7 +32,7 @@ pub const ROOT: &str = "/share/images";
 /// The dataset that has the files of [`ROOT`] as members of tar shards.
 pub const SHARDS: &str = "/share/images/*.tar";
 const SHARD_FILES: u8 = 10;
-/// Maximum number of files in a section, the range of a shard that one request lists.
+/// Maximum number of files in a section.
 const SECTION_FILES: u8 = 4;
 /// The number of files in the shared directory.
 pub const FILES: u32 = 40;

@@ -1,9 +1,8 @@
 //! A model with the options of its rows, as a series of [frames](crate::frames).
 //!
 //! `dlc models pack` writes this file, and Python's `dlc.Predictor` carries it to the workers of
-//! Ray, Daft or Spark. A frame is a byte string with a length prefix. A release of dlc can parse
-//! every file that it has written, so a frame that does not parse is reported as coming from
-//! another release.
+//! Ray, Daft or Spark. A release of dlc can parse every file that it has written, so a frame that
+//! does not parse is reported as coming from another release.
 
 use std::io::{self, Read, Write};
 

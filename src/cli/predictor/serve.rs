@@ -1,9 +1,9 @@
 //! `dlc predict`: computes rows for its parent, a Python process with a `dlc.Predictor`, over the
 //! socket that is its standard input.
 //!
-//! The parent sends a [`Package`] with the model, and then requests. A *frame* is a byte string
-//! with a length prefix. A request is a frame with one letter per image, followed by one frame per
-//! image, whose content depends on its letter. The response is one frame with an Arrow stream.
+//! The parent sends a [`Package`] with the model, and then requests. A request is a frame with one
+//! letter per image, followed by one frame per image, whose content depends on its letter. The
+//! response is one frame with an Arrow stream.
 //!
 //! | letter | its frame |
 //! |---|---|

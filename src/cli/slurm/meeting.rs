@@ -14,9 +14,8 @@
 //! The directory may be on NFS. This module therefore uses no locks, and always lists the directory
 //! before it opens a file, because an NFS client caches failed lookups.
 //!
-//! A *task* is one of the processes that `srun` starts for a job *step*. The leader runs the
-//! command. The other tasks, its workers, keep a TCP connection to its *lifeline* address, which
-//! breaks when it exits.
+//! The leader runs the command. The other tasks keep a connection to its lifeline address. The
+//! [parent module](super) explains these roles.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -207,11 +206,12 @@ impl Meeting {
     }
 }
 
-/// Creates a marker file for the Slurm task `task` in the directory that all tasks of this run of
-/// the command share, and returns that directory.
+/// Creates a marker file for the Slurm task `task` in the directory that all tasks of this
+/// invocation of the command share, and returns that directory.
 ///
-/// A script may run the same command twice in one Slurm job step. Each run has a numbered directory
-/// in `parent`, and a task uses the first directory that does not have its marker file yet.
+/// A script may run the same command twice in one Slurm job step. Each invocation has a numbered
+/// directory in `parent`, and a task uses the first directory that does not have its marker file
+/// yet.
 fn enter(parent: &Path, task: &Task) -> io::Result<PathBuf> {
     dirs::create_private(parent)?;
     let Task { job, restarts, command, rank, .. } = task;

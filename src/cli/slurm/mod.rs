@@ -1,8 +1,9 @@
 //! Runs one command on all tasks of a Slurm job step, as in `srun -N8 dlc infer MODEL DIR --out
 //! T/`.
 //!
-//! The tasks with the same command meet in a directory ([`meeting`]). One becomes the *leader*: it
-//! starts a cluster and runs the command at once. The others add a node each, as they come.
+//! A Slurm *task* is one of the processes that `srun` starts for a job step. The tasks with the
+//! same command meet in a directory ([`meeting`]). One becomes the *leader*: it starts a cluster
+//! and runs the command at once. The others add a node each, as they come.
 //!
 //! Each other task, a *worker*, holds an idle TCP connection to the leader, its *lifeline*, which
 //! breaks when the leader exits for any reason. If the command is unfinished then, a worker takes
@@ -313,12 +314,11 @@ fn is_intact(lifeline: &mut TcpStream) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }
 
-/// Lets the node of an interrupted Slurm task write the rows that it has in memory.
+/// Lets the node of an interrupted Slurm task write the rows that it holds.
 fn store_rows(client: &mut Client, lifeline: &mut TcpStream) {
     // If the node has got the signal too, it may have stored its rows and exited already.
     let _ = client.request(NodeRequest::PrepareStop);
-    // Usually the leader is interrupted too, and needs this node's Raft vote to finish the output
-    // table.
+    // Usually the leader is interrupted too, and needs this node's Raft vote to finish the table.
     let deadline = Instant::now() + CLOSING_GRACE;
     while is_intact(lifeline) && Instant::now() < deadline {}
 }

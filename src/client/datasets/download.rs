@@ -1,8 +1,8 @@
 //! Downloads all files of a dataset to a directory.
 //!
-//! The coordinator lists the files and their replicas, one *page* of the list per reply. Each of
-//! several threads reads some of a page's files over shared connections, because a connection per
-//! small file would cost more than the transfer.
+//! The coordinator lists the files and their replicas, in several replies. Each of several threads
+//! reads some of a reply's files over shared connections, because a connection per small file would
+//! cost more than the transfer.
 
 use std::collections::HashSet;
 use std::io;
@@ -103,8 +103,8 @@ fn download_page(
     }
 }
 
-/// Returns whether a user has stored `entry`. The result files of jobs are not downloaded, because
-/// they have an internal format.
+/// Returns whether a user has stored `entry`. The parts of jobs are not downloaded, because they
+/// have an internal format.
 fn is_user_file(entry: &DatasetFile) -> bool {
     entry.located.file.blob.name.role() == FileRole::User
 }

@@ -1,7 +1,7 @@
 //! Reads the file list of a dataset or a pattern from the coordinator, in pages.
 //!
-//! A *page* is as much of the list as one reply holds. A name that belongs to no uploaded dataset
-//! is a *pattern* over the SDFS files, in which `cat.jpg` means `cat*.jpg`.
+//! The list comes in several replies. A name that belongs to no uploaded dataset is a *pattern*
+//! over the SDFS files, in which `cat.jpg` means `cat*.jpg`.
 
 use dlc_protocol::client::{ReadRequest, Reply};
 use dlc_protocol::datasets::DatasetFile;

@@ -26,7 +26,7 @@ use super::upload::{NewFile, append};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError};
 
-/// Maximum total size of the images that are uploaded implicitly. Every run sends them again.
+/// Maximum total size of the images that are uploaded implicitly. Every job sends them again.
 const BYTES_MAX: u64 = 1_000_000_000;
 
 /// Why local images cannot be uploaded for a job.

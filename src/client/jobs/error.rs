@@ -24,7 +24,7 @@ pub enum ResultsError {
         /// The number of rows that the job has.
         rows: u64,
     },
-    /// Some result files (parts) of an ended job have no live replica.
+    /// Some parts of an ended job have no live replica.
     #[error(
         "no live node has {lost} of the {rows} rows of job {job}: start the nodes that are down, or \
          run the job again. `--partial` (over HTTP, `?partial=true`) writes the other rows"

@@ -1,8 +1,8 @@
 //! Merges sorted runs of rows into input order, in bounded memory (an external merge sort).
 //!
-//! Each worker writes its rows to its own files (*parts*), whose inputs interleave, so a reader
-//! needs about one part of each worker at a time. Runs that do not fit into memory are spilled to
-//! temporary files.
+//! Each worker writes its rows to its own [parts](dlc_protocol::parts), whose inputs interleave, so
+//! a reader needs about one part of each worker at a time. Sorted runs that do not fit into memory
+//! are spilled to temporary files.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -12,7 +12,8 @@ use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write as _};
 use dlc_protocol::results::Row;
 use dlc_protocol::{decode_large, encode};
 
-/// The memory budget of a merge. Once the runs in memory reach it, new runs are spilled to disk.
+/// The memory budget of a merge. Once the sorted runs in memory reach it, new runs are spilled to
+/// disk.
 const MEMORY_BYTES: usize = 128 << 20;
 
 /// A k-way merge of sorted runs of rows.

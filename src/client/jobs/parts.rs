@@ -1,5 +1,5 @@
-//! Reads the *parts* (Parquet files) of a job with `--out DIR/`, through the nodes that may write
-//! to that destination.
+//! Reads the [parts](dlc_protocol::parts) of a job with `--out DIR/`, through the nodes that may
+//! write to its destination.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -19,11 +19,10 @@ use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, registry};
 
 /// Maximum number of nodes to try when looking up the Hugging Face commits of the models that
-/// computed an existing output table.
+/// computed an existing table.
 const ASKED_NODES_MAX: usize = 3;
 
-/// Returns the addresses of the members that may write to `root`, the directory or bucket prefix of
-/// `--out DIR/`.
+/// Returns the addresses of the members that may write to the destination `root`.
 ///
 /// # Errors
 /// No member may write there, or the request fails.
@@ -83,18 +82,18 @@ fn recorded_commits(
     Ok(Vec::new())
 }
 
-/// A reader of the Parquet files (parts) in the directory of a job's `--out DIR/`.
+/// A reader of the parts in a job's destination.
 pub(super) struct Parts {
     job: JobId,
     root: String,
     /// The nodes that can read the table's directory. The first node is used until it fails.
     nodes: VecDeque<Client>,
-    /// The Parquet files that have not been read yet, oldest first.
+    /// The parts that have not been read yet, oldest first.
     pub(super) files: VecDeque<PartFile>,
     pub(super) models: PartModels,
 }
 
-/// The models that have computed the Parquet files that were read so far.
+/// The models that have computed the parts that were read so far.
 pub(super) enum PartModels {
     Unread,
     /// All files have one model. The record is from the file that was read last.
@@ -115,8 +114,8 @@ impl PartModels {
 }
 
 impl Parts {
-    /// Lists the Parquet files of the table in `root`. For an ended job, fails unless the files
-    /// still match `table`, the summary that the job has recorded.
+    /// Lists the parts of the table in `root`. For an ended job, fails unless the files still match
+    /// `table`, the summary that the job has recorded.
     pub(super) fn list(
         client: &mut Client,
         job: JobId,
@@ -144,7 +143,7 @@ impl Parts {
         Ok(Parts { files: files.into(), ..parts })
     }
 
-    /// Downloads and decodes one Parquet file of the table.
+    /// Downloads and decodes one part of the table.
     pub(super) fn read(
         &mut self,
         part: PartFile,
@@ -179,8 +178,8 @@ impl Parts {
     }
 }
 
-/// Decodes the Parquet file at `path`, which is in an output directory or in SDFS, and belongs to a
-/// job with this `output`.
+/// Decodes the part at `path`, which is in a destination or in SDFS, and belongs to a job with this
+/// `output`.
 pub(super) fn decode(
     path: &str,
     content: Vec<u8>,
@@ -192,7 +191,7 @@ pub(super) fn decode(
     rows.map_err(|fault| PartError::Unreadable { path: path.into(), fault }.into())
 }
 
-/// Reads a Parquet file of the table up to its listed size, or less if it has shrunk.
+/// Reads a part of the table up to its listed size, or less if it has shrunk.
 fn download(node: &mut Client, root: &str, part: PartFile) -> Result<Vec<u8>, ClientError> {
     let mut content = Vec::new();
     while (content.len() as u64) < part.bytes.min(PART_BYTES_MAX) {
@@ -207,10 +206,10 @@ fn download(node: &mut Client, root: &str, part: PartFile) -> Result<Vec<u8>, Cl
     Ok(content)
 }
 
-/// Why the Parquet files with a job's rows cannot be read.
+/// Why the parts with a job's rows cannot be read.
 #[derive(Debug, thiserror::Error)]
 enum PartError {
-    /// The output directory no longer has the Parquet files that it had when the job ended.
+    /// The destination no longer has the parts that it had when the job ended.
     #[error(
         "a later run has replaced the rows of job {job} in {root}, or someone has changed its parts: \
          ask for the rows of the latest job, or read the parts directly"
@@ -218,10 +217,10 @@ enum PartError {
     Replaced {
         /// The job.
         job: JobId,
-        /// The job's output directory or bucket prefix.
+        /// The job's destination.
         root: String,
     },
-    /// A Parquet file is damaged or cannot be decoded.
+    /// A part is damaged or cannot be decoded.
     #[error("{path} {fault}: delete it, and run the job again")]
     Unreadable {
         /// The path, the address or the SDFS name of the file.
@@ -231,14 +230,13 @@ enum PartError {
     },
 }
 
-/// What is wrong with a Parquet file of rows. Each message completes a sentence that starts with
-/// the file's path.
+/// What is wrong with a part. Each message completes a sentence that starts with the file's path.
 #[derive(Debug, thiserror::Error)]
 enum PartFault {
-    /// The Parquet file is not as it was written.
+    /// The part is not as it was written.
     #[error("is damaged, because {0}")]
     Damaged(#[from] DamagedPart),
-    /// The Parquet file is intact, but does not decode as a table with the job's columns.
+    /// The part is intact, but does not decode as a table with the job's columns.
     #[error("cannot be decoded ({0})")]
     Undecodable(#[from] dlc_table::DecodeError),
 }

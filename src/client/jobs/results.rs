@@ -1,9 +1,8 @@
 //! Opens the rows of a job, whether it has ended or is running.
 //!
-//! Rows end up in Parquet files (*parts*), in SDFS or in the directory of `--out DIR/`. Until then
-//! they are *unsealed*: they are in the Raft log, or in the memory of the workers that computed
-//! them, their *holders*. An ended job also stores a *summary* with its specification and row
-//! count, as the SDFS file `JOB.csv`.
+//! Rows end up in [parts](dlc_protocol::parts), in SDFS or in a destination. Until then they are
+//! logged or held. An ended job also stores a *summary* with its specification and row count, as
+//! the SDFS file `JOB.csv`.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +34,7 @@ pub struct JobResults<'a> {
 
 impl JobResults<'_> {
     /// Checks that every input has a row. With [`IfIncomplete::Accept`], it instead leaves out the
-    /// result files that have no live replica, and updates the summary.
+    /// parts that have no live replica, and updates the summary.
     ///
     /// # Errors
     /// The job was cancelled or has failed, some rows are lost, or the request fails.
@@ -129,7 +128,7 @@ pub fn rows_so_far(client: &mut Client, job: JobId) -> Result<Rows<'_>, ClientEr
     Ok(rows)
 }
 
-/// Reads the rows of `job` that are in the Raft log, and in no Parquet file yet.
+/// Reads the logged rows of `job` that are not sealed yet.
 fn logged_rows(client: &mut Client, job: JobId) -> Result<Vec<Row>, ClientError> {
     let mut unsealed: Vec<Row> = Vec::new();
     loop {

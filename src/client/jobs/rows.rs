@@ -1,8 +1,8 @@
-//! Streams the rows of a job from its *parts* (the Parquet files in SDFS or in `--out DIR/`), and
-//! from the workers that still hold unwritten rows.
+//! Streams the rows of a job from its [parts](dlc_protocol::parts), and from the workers that still
+//! hold rows.
 //!
-//! Those workers are the *holders*. A running job may also have rows in the Raft log. A *span* is
-//! the range of input indexes that the rows of a part or a holder cover.
+//! A running job may also have logged rows. A *span* is the range of input indexes that the rows of
+//! a part or of a worker cover.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -28,8 +28,8 @@ const PEEKED_ROWS_MAX: usize = 1_000_000;
 /// How long to wait for each reply of a worker.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An iterator over the rows of a job, in input order. Each result file (part) is downloaded only
-/// when its first row is needed.
+/// An iterator over the rows of a job, in input order. Each part is downloaded only when its first
+/// row is needed.
 ///
 /// For a job with `--out DIR/`, the iterator returns all rows of that table, numbered in the order
 /// of the parts.
@@ -50,15 +50,14 @@ pub struct Rows<'a> {
     job: JobId,
     /// Rows that were read ahead. They come before all others.
     peeked: VecDeque<Row>,
-    /// The unread Parquet files of `--out DIR/`, or `None` if the job has no such table. They come
-    /// before the rows of the workers.
+    /// The unread parts of `--out DIR/`, or `None` if the job has no such table. They come before
+    /// the rows of the workers.
     table: Option<Parts>,
-    /// The rows of the table's current Parquet file that were not returned yet.
+    /// The rows of the table's current part that were not returned yet.
     decoded: VecDeque<Row>,
-    /// The workers of a running job that have unwritten rows in memory. They are asked before any
-    /// Parquet file is read.
+    /// The workers of a running job that hold rows. They are asked before any part is read.
     holders: Vec<(SocketAddr, RowSpan)>,
-    /// The job's unread Parquet files in SDFS, ordered by the input index of their first row.
+    /// The job's unread parts in SDFS, ordered by the input index of their first row.
     stored: BTreeSet<(RowSpan, FileName)>,
     /// The rows from the Raft log, the workers and SDFS that were read, and not returned yet.
     merge: Merge,
@@ -66,7 +65,7 @@ pub struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    /// Opens the rows of `job` in `table`, the Parquet files of `--out DIR/`, or else in SDFS.
+    /// Opens the rows of `job` in `table`, the parts of `--out DIR/`, or else in SDFS.
     pub(super) fn new(
         client: &'a mut Client,
         job: JobId,
@@ -93,8 +92,8 @@ impl<'a> Rows<'a> {
         })
     }
 
-    /// Adds the rows of a running job that are in no Parquet file yet: the `logged` rows from the
-    /// Raft log, and the rows on the workers in `holders`, which are fetched later.
+    /// Adds the unsealed rows of a running job: the `logged` rows, and the rows on the workers in
+    /// `holders`, which are fetched later.
     pub(super) fn add_unsealed(
         &mut self,
         logged: Vec<Row>,
@@ -108,7 +107,7 @@ impl<'a> Rows<'a> {
     /// any, to learn the length of the embeddings.
     ///
     /// # Errors
-    /// A result file has no readable replica, or no node is reachable.
+    /// A part has no readable replica, or no node is reachable.
     pub fn table_schema(&mut self) -> Result<Schema, ClientError> {
         let mut schema = self.schema.clone();
         while embedding::is_included(&self.output)
@@ -140,11 +139,11 @@ impl<'a> Rows<'a> {
         self.expected.is_some()
     }
 
-    /// Returns the last rows, as many as `limit` allows. It reads only the result files that may
-    /// have them.
+    /// Returns the last rows, as many as `limit` allows. It reads only the parts that may have
+    /// them.
     ///
     /// # Errors
-    /// A result file has no readable replica, or no node is reachable.
+    /// A part has no readable replica, or no node is reachable.
     pub fn last_rows(mut self, limit: RowLimit) -> Result<Vec<Row>, ClientError> {
         self.read_holders(limit)?;
         let mut last = LastRows::new(limit);
@@ -174,8 +173,7 @@ impl<'a> Rows<'a> {
         Ok(last.into_rows())
     }
 
-    /// Forgets the result files in SDFS that have no live replica, and returns how many rows they
-    /// had.
+    /// Forgets the parts in SDFS that have no live replica, and returns how many rows they had.
     pub(super) fn drop_lost_parts(&mut self) -> Result<u64, ClientError> {
         let client = &mut *self.client;
         let lost = ask!(client.request(ReadRequest::LostParts(self.job)), Reply::StoredParts)?;
@@ -184,8 +182,8 @@ impl<'a> Rows<'a> {
         Ok(dropped.map(|(span, _)| u64::from(span.rows)).sum())
     }
 
-    /// Fetches the last rows that workers have in memory and have not written yet, at least as many
-    /// as `limit` allows. Later calls do nothing.
+    /// Fetches the last rows that workers hold, at least as many as `limit` allows. Later calls do
+    /// nothing.
     fn read_holders(&mut self, limit: RowLimit) -> Result<(), ClientError> {
         if self.holders.is_empty() {
             return Ok(());
@@ -282,7 +280,7 @@ impl Iterator for Rows<'_> {
     }
 }
 
-/// Lists the result files of `job` in SDFS, each with the range of inputs that it covers.
+/// Lists the parts of `job` in SDFS, each with the range of inputs that it covers.
 fn list_stored(
     client: &mut Client,
     job: JobId,

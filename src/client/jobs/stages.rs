@@ -39,7 +39,7 @@ pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     job["arithmetic_reasons"] = json!(reasons);
     add_times(job, &stages.total);
     if !output.also.is_empty() {
-        // Each extra model fills one column. The main model comes first, and may fill several, so
+        // Each extra model fills one column. The first model comes first, and may fill several, so
         // its `column` is null.
         let columns =
             std::iter::once(None).chain(output.also.iter().map(|extra| Some(&extra.name)));

@@ -75,8 +75,8 @@ fn of_stored_file(
     isolated::thumbnail(&content, side).map_err(|error| failed(error.to_string()))
 }
 
-/// Requests the thumbnail of a file in a directory or bucket that nodes read directly (`--share`).
-/// Asks the client's node first, and then the other members, until a node has access to the file.
+/// Requests the thumbnail of a file in a share. Asks the client's node first, and then the other
+/// members, until a node has access to the file.
 fn of_shared_file(
     client: &mut Client,
     location: &SharedLocation,

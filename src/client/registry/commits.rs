@@ -1,7 +1,4 @@
 //! Publishes a model from Hugging Face, unless the cluster already has the same commit.
-//!
-//! To *publish* a model is to store it in the cluster, under a name that jobs can use. A *snapshot*
-//! is a repository on Hugging Face, the hub, at one commit.
 
 use dlc_import::{ImportError, Repository, Snapshot};
 use dlc_model::postprocess::OutputRequest;

@@ -1,12 +1,11 @@
 //! Joins the models of one job into a single *composite* model.
 //!
-//! `--each-box` makes a *chain* of a detector and a second model. `--also` makes a *bundle* of a
-//! first model, which may be a chain, and of extra models. The composite manifest contains the
-//! other manifests, and its weights file is the concatenation of all weights files. So the cluster
-//! stores, loads and schedules a composite model like any other model.
+//! `--each-box` makes a chain, and `--also` makes a bundle, whose first model may be a chain. The
+//! composite [manifest](dlc_model::manifest) contains the other manifests, and its weights file is
+//! the concatenation of all weights files. So the cluster stores, loads and schedules a composite
+//! model like any other model.
 //!
-//! A *manifest* is the TOML file that describes a model. Its field `source` has the fingerprints by
-//! which a table detects a change of model. To *publish* a model is to store it in the cluster.
+//! The manifest's field `source` has the fingerprints by which a table detects a change of model.
 
 use std::error::Error;
 
@@ -23,7 +22,7 @@ use crate::{Client, ClientError, transfer};
 
 /// The models of one job. `M` is a model's name before resolution, and the model itself afterwards.
 pub struct JobModels<M> {
-    /// The job's main model, as opposed to the models of `--each-box` and `--also`.
+    /// The job's first model, as opposed to the models of `--each-box` and `--also`.
     pub first: M,
     /// The model that runs on each box of the first model.
     pub each_box: Option<M>,

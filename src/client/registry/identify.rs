@@ -1,5 +1,4 @@
-//! Computes the [`identity`] of a model in the cluster: a digest or a short value for each *aspect*
-//! that affects its results, such as the weights. An output table records it to detect a change of
+//! Computes the [`identity`] of a model in the cluster. A table records it to detect a change of
 //! model.
 
 use dlc_import::{ImportError, identity};
@@ -34,7 +33,7 @@ pub fn identify(
     Ok(identity::of_model(&manifest, published.weights.blob.digest))
 }
 
-/// Returns what Parquet files record about a model in the cluster, which has this `manifest`. Of a
+/// Returns what parts record about a model in the cluster, which has this `manifest`. Of a
 /// composite model, they record only the first model.
 pub(crate) fn describe_first(published: &PublishedModel, manifest: &Manifest) -> ModelRecord {
     let identity = identity::digest_of_first(manifest, published.weights.blob.digest);

@@ -1,8 +1,7 @@
 //! Publishes an imported model under a free name.
 //!
-//! Importing has turned a user's model into ONNX weights and a *manifest*, the TOML file that
-//! describes them. *Publishing* stores both in the cluster, after a trial run (*warm-up*) on one
-//! node.
+//! Importing has turned a user's model into ONNX weights and a [manifest](dlc_model::manifest).
+//! Publishing stores both in the cluster, after a warm-up on one node.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -30,7 +29,7 @@ const NAME_LENGTH_MAX: usize = 55;
 /// `display_name` appears in messages to this user.
 ///
 /// # Errors
-/// The manifest is invalid, or the model fails its trial run.
+/// The manifest is invalid, or the model fails its warm-up.
 pub(super) fn publish_imported(
     client: &mut Client,
     mut model: ImportedModel,

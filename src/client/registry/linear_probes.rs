@@ -1,7 +1,6 @@
 //! Publishes linear probes: a new linear head on the frozen weights of a backbone model.
 //!
-//! To *publish* a model is to store it in the cluster, under a name that jobs can use. The head is
-//! part of the *manifest*, the TOML file that describes the model, so a probe shares the weights
+//! The head is part of the [manifest](dlc_model::manifest), so a linear probe shares the weights
 //! file of its backbone.
 
 use dlc_import::ImportError;
@@ -25,7 +24,7 @@ const DEFAULT_BACKBONE: &str = "facebook/dinov2-small";
 /// that model is itself a probe, the new probe shares its backbone.
 ///
 /// # Errors
-/// A model that is not a probe has this name, or the backbone is not available.
+/// A model that is not a linear probe has this name, or the backbone is not available.
 pub fn find_backbone(
     client: &mut Client,
     name: &ModelName,

@@ -1,7 +1,7 @@
 //! Publishes models from a node's model directory.
 //!
-//! That directory (`node --models`) has each model's weights, and the *manifest* `NAME.toml` that
-//! describes them. To *publish* a model is to store both in the cluster, so that jobs can use it.
+//! That directory (`node --models`) has each model's weights, and its
+//! [manifest](dlc_model::manifest) `NAME.toml`.
 
 use dlc_model::manifest::Manifest;
 use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};

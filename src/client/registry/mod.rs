@@ -12,10 +12,8 @@
 //! | [`linear_probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 //!
-//! A model consists of weights and a *manifest*, the TOML file that describes its preprocessing,
-//! outputs and labels. To *import* a model is to make these two files from an ONNX file, a
-//! checkpoint or a repository. To *publish* it is to store them in SDFS, run the model once (its
-//! *warm-up*), and record its name in the Raft log, so that jobs can use it.
+//! A model consists of weights and a manifest. Publishing stores them in SDFS, warms the model up,
+//! and records its name in the Raft log.
 
 mod commits;
 mod composite;
@@ -93,8 +91,8 @@ pub fn find_for(
     find_pinned(client, name, request, None)
 }
 
-/// Resolves a model like [`find_for`], but pins it to the Hugging Face commit that an output table
-/// has `recorded`, if `name` is that repository without a revision. A notice says if the hub has a
+/// Resolves a model like [`find_for`], but pins it to the Hugging Face commit that a table has
+/// `recorded`, if `name` is that repository without a revision. A notice says if the hub has a
 /// newer commit.
 ///
 /// # Errors

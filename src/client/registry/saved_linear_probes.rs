@@ -1,8 +1,8 @@
 //! The linear probes that this user has trained. Their manifests stay in the user's data directory,
 //! so that they can be published again wherever they are missing.
 //!
-//! A probe's *manifest* is a TOML file with its head, its labels and the name of its backbone. To
-//! *publish* a probe is to store it in a cluster, so that jobs can use it.
+//! A linear probe's [manifest](dlc_model::manifest) has its head, its labels and the name of its
+//! backbone.
 
 use std::io;
 use std::path::PathBuf;
@@ -84,7 +84,8 @@ pub fn names() -> Vec<ModelName> {
 /// Publishes the linear probe `name` to the cluster, if this user has trained it.
 ///
 /// # Errors
-/// The probe's manifest is invalid, its backbone has changed or is missing, or publishing fails.
+/// The linear probe's manifest is invalid, its backbone has changed or is missing, or publishing
+/// fails.
 pub(crate) fn publish(
     client: &mut Client,
     name: &ModelName,
@@ -129,7 +130,7 @@ fn find_weights(client: &mut Client, probe: &Manifest) -> Result<Option<LocatedB
     if let Some(weights) = published(client)?.into_iter().map(|entry| entry.weights).find(matches) {
         return Ok(Some(weights));
     }
-    // A probe that is its own backbone would recurse forever.
+    // A linear probe that is its own backbone would recurse forever.
     let backbone = probe.backbone.as_ref().filter(|name| *name != probe.name.as_str());
     let Some(backbone) = backbone else {
         return Ok(None);

@@ -3,9 +3,8 @@
 //! These files are content-addressed, so models with the same weights share them. The cluster
 //! deletes them once nothing needs them: see [`dlc_protocol::publication`].
 //!
-//! A *manifest* is the TOML file that describes a model. A *publication* is the time between the
-//! start of an upload and the registration of the model or job that uses the files. The cluster
-//! does not delete the files during that time.
+//! The cluster does not delete the files during their publication, which lasts from the start of
+//! the upload to the registration of the model or job that uses them.
 
 use std::sync::Arc;
 

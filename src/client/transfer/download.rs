@@ -1,7 +1,4 @@
 //! Downloads file versions: locates their replicas, then reads them with [`Puller`].
-//!
-//! The *catalog* is the list of SDFS files, which Raft replicates to every node. A *blob* is the
-//! content of one file version, and a *located* blob comes with the nodes that have its replicas.
 
 use std::fs::File;
 use std::io::Write;

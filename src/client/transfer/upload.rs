@@ -3,8 +3,7 @@
 //! Each replication chain gets a thread that streams the files to the head of the chain, and
 //! reports events to the thread that runs the state machine.
 //!
-//! The *targets* are the nodes that are to store the replicas. They form a *chain*, in which each
-//! node forwards the bytes to the next. A *blob* is the content of one file version.
+//! The targets form a chain, in which each node forwards the bytes to the next.
 
 use std::cell::RefCell;
 use std::fs::File;

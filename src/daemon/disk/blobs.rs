@@ -1,5 +1,4 @@
-//! The local blob store. A *blob* is the immutable content of one version of an SDFS file. Each
-//! blob is stored as a self-describing file that ends in a trailer:
+//! The local blob store. Each blob is stored as a self-describing file that ends in a trailer:
 //!
 //! ```text
 //! content, trailer, crc32(trailer): u32, length(trailer): u32, MAGIC

@@ -1,7 +1,7 @@
 //! The data directory's lock, and the node identity that persists across restarts.
 //!
-//! The identity includes the node's name, its SWIM incarnation number, and a random *storage id*.
-//! That id tells a node that has lost its disk from the earlier node of the same name.
+//! The identity includes the node's name, its SWIM incarnation number, and its storage id, which
+//! tells a node that has lost its disk from the earlier node of the same name.
 //!
 //! A directory belongs to one node name, and is used by one process at a time. A node can restart
 //! on a full disk and save its identity later.

@@ -1,7 +1,7 @@
 //! The errors of the data directory.
 //!
 //! The directory holds the Raft log, the *identity file* with the node's name and ids, and the
-//! node's blobs. A *blob* is the immutable content of one version of an SDFS file.
+//! node's blobs.
 
 use std::io;
 use std::path::{Path, PathBuf};

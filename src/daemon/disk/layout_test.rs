@@ -1,4 +1,4 @@
-//! Detects changes to the types that are serialized in a data directory or in a Parquet part.
+//! Detects changes to the types that are serialized in a data directory or in a part.
 
 use dlc_node::state::ReplicatedState;
 use dlc_protocol::listing::ListedFile;

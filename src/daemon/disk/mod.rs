@@ -22,8 +22,7 @@
 //! is treated as lost (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC
 //! 2020).
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. Its id consists of a Raft term
-//! and a counter. The *storage id* is a random number that identifies the data directory.
+//! The id of a blob consists of a Raft term and a counter.
 
 mod blobs;
 mod data_directory;

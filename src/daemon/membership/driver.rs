@@ -1,8 +1,7 @@
 //! Drives a node's membership state machine on the `ping` thread.
 //!
-//! A *view* is the failure detector's current list of members. Membership events and views go to
-//! the `node` thread. The incarnation and the members' addresses go to the `disk` thread to be
-//! persisted. As in SWIM, the *incarnation* is a counter that orders the updates about this node.
+//! Membership events and views go to the `node` thread. The incarnation and the members' addresses
+//! go to the `disk` thread to be persisted.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -78,8 +78,8 @@ pub(crate) fn exchange(
     }
 }
 
-/// Whether the process at `to` receives unsolicited datagrams. The probes come from a fresh port,
-/// because a stateful firewall lets through anything that looks like a reply.
+/// Whether the process at `to` receives unsolicited datagrams. The UDP probes come from a fresh
+/// port, because a stateful firewall lets through anything that looks like a reply.
 fn is_udp_reachable(to: SocketAddr, keyring: &Keyring) -> bool {
     let (Ok(seed), Ok(socket)) = (random_bytes(), connect_udp(to)) else {
         return false;
@@ -88,8 +88,8 @@ fn is_udp_reachable(to: SocketAddr, keyring: &Keyring) -> bool {
     let mut round_trip = |attempt: u64| -> io::Result<bool> {
         socket.set_read_timeout(Some(UDP_PROBE_TIMEOUT))?;
         let now = Time(0) + UDP_PROBE_TIMEOUT * attempt as u32;
-        // Sending an empty message starts a handshake, whose first datagram serves as the probe.
-        // The peer's response to it opens as `Consumed`.
+        // Sending an empty message starts a handshake, whose first datagram serves as the UDP
+        // probe. The peer's response to it opens as `Consumed`.
         sessions.send(now, to, Vec::new());
         while let Some((_, probe)) = sessions.poll_output() {
             socket.send(&probe)?;

@@ -2,8 +2,8 @@
 //!
 //! A cancelled job still saves its finished rows, so that the next run need not compute them again.
 //! But an untrusted dataset can make rows very slow to encode, so that work has a time limit. At
-//! the limit, a thread that encodes one Parquet file loses its rows, and the thread that manages
-//! the job's output table leaves the table as if the process had been killed.
+//! the limit, a thread that encodes one part loses its rows, and the thread of the job's writer
+//! leaves the table as if the process had been killed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Decodes a part (one Parquet file of a result table) in a sandbox. Anyone who can write to the
-//! output directory could forge a part that makes the Parquet decoder allocate all memory.
+//! Decodes a part in a sandbox. Anyone who can write to the destination could forge a part that
+//! makes the Parquet decoder allocate all memory.
 
 use std::io;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const WORKLOAD: &str = "part";
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 const CPU_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Why a Parquet file of a result table could not be decoded.
+/// Why a part could not be decoded.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub(super) enum DecodeFailure {
     #[error(transparent)]
@@ -37,9 +37,8 @@ pub(super) fn decode(output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Decod
     Ok(decode_large(&rows).map_err(|_| SandboxError::MalformedMessage)?)
 }
 
-/// Serves decode requests and exits, if this process was started as the sandbox that decodes the
-/// Parquet files of result tables. Otherwise returns immediately. The `main` of a node must call
-/// this function first.
+/// Serves decode requests and exits, if this process was started as the sandbox that decodes parts.
+/// Otherwise returns immediately. The `main` of a node must call this function first.
 pub fn run_if_sandboxed() {
     if std::env::args_os().skip(1).eq([SANDBOX_FLAG, WORKLOAD]) {
         exit_after(serve());

@@ -1,4 +1,4 @@
-//! Encodes result rows as a part: one Parquet file of a job's table.
+//! Encodes rows as a part.
 
 use std::sync::Arc;
 
@@ -13,8 +13,7 @@ use super::cancellation::Cancellation;
 #[derive(Default)]
 pub(super) struct PartEncoder {
     pub(super) cancellation: Cancellation,
-    /// The model's class names, to be recorded in the Parquet files of a table written with `--out
-    /// DIR/`.
+    /// The model's class names, to be recorded in the parts of a table written with `--out DIR/`.
     pub(super) labels: Option<Arc<[String]>>,
 }
 

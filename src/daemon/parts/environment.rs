@@ -1,5 +1,5 @@
-//! Provides the I/O of [`dlc_sink::Writer`], the state machine that manages a job's output table:
-//! access to the output directory, reads from SDFS, and Parquet encoding and decoding.
+//! Provides the I/O of [`dlc_sink::Writer`]: access to the destination, reads from SDFS, and
+//! Parquet encoding and decoding.
 
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
@@ -17,7 +17,7 @@ use crate::storage::reader::ReplicaReader;
 pub(super) struct NodeEnvironment {
     /// The directories and buckets that this node may write to (`--writable`).
     pub(super) writable: Writable,
-    /// The path or S3 address of the job's output directory.
+    /// The path or S3 address of the job's destination.
     pub(super) root: String,
     pub(super) storage: Box<dyn Storage + Send>,
     pub(super) reader: Mutex<ReplicaReader>,
@@ -29,7 +29,7 @@ impl Environment for NodeEnvironment {
         &*self.storage
     }
 
-    /// Reads the metadata files of any tables in the directories above the output directory.
+    /// Reads the manifests of any tables in the directories above the destination.
     fn read_outer_manifests(&self) -> Vec<(String, Vec<u8>)> {
         self.writable.read_outer_manifests(&self.root)
     }

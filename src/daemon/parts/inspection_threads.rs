@@ -62,7 +62,7 @@ impl InspectionThreads {
 /// client's landmark. Its node may have restarted without a mount since it was chosen. May block.
 pub(super) fn check_mount(writable: &Writable, orders: &WriterOrders) -> Option<WriterReport> {
     let WriterOrders { job, generation, parts, first_epoch, .. } = orders;
-    // The writer of an open table looks for the job's lease, and creates no directory.
+    // The writer of an open table looks for the job's table lease, and creates no directory.
     if first_epoch.is_some() || orders.goal == Goal::Abandon || is_in_bucket(&parts.root) {
         return None;
     }

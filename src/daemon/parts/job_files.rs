@@ -1,10 +1,8 @@
-//! The `job-files` thread: stores the coordinator's files for each job in SDFS, and reads the lists
-//! of inputs back.
+//! The `job-files` thread: stores the coordinator's files for each job in SDFS, and reads the pages
+//! back.
 //!
-//! These files hold *pages* (batches of a job's input listing), the result rows that passed through
-//! the Raft log, and the job's summary. Rows are stored as a *part*, one Parquet file of the job's
-//! table, unless they are *deferred*: set aside until the end of the run, because they depend on
-//! earlier results.
+//! These files hold pages, logged rows, and the job's summary. Rows are stored as a part, unless
+//! they are deferred.
 
 use std::sync::Arc;
 

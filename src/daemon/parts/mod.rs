@@ -1,8 +1,7 @@
 //! The threads that store the result rows of jobs.
 //!
-//! A *part* is one Parquet file of a job's table, and a *destination* is the directory or bucket of
-//! `--out DIR/`. Nodes *stage* parts there under temporary names. The one node that has the right
-//! to change the table's files, the *writer*, renames them into the table.
+//! Nodes stage [parts](dlc_protocol::parts) in the destination, and the writer renames them into
+//! the table.
 //!
 //! | module | runs on | does |
 //! |---|---|---|

@@ -1,10 +1,10 @@
-//! The `part` threads. Each encodes result rows that this node has computed as one Parquet file (a
-//! *part*), and stores it in SDFS or in the job's output directory.
+//! The `part` threads. Each encodes held rows as one part, and stores it in SDFS or in the job's
+//! destination.
 //!
 //! The coordinator's `PartOrder` says which part to write, and where. The `Scrubber` gives access
 //! to this node's SDFS replicas, and reports damaged replicas.
 //!
-//! Any access to an output directory can hang, so these threads are never joined. The state machine
+//! Any access to a destination can hang, so these threads are never joined. The state machine
 //! limits their number: see [`dlc_scheduler::row_store`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,8 +25,8 @@ use super::encoder::PartEncoder;
 use super::uploader::Uploader;
 use crate::storage::scrub::Scrubber;
 
-/// Starts and cancels the threads that write result rows as Parquet files, on behalf of the `node`
-/// thread. No method blocks.
+/// Starts and cancels the threads that write held rows as parts, on behalf of the `node` thread. No
+/// method blocks.
 pub(crate) struct PartThreads {
     writable: Writable,
     scrubber: Scrubber,
@@ -45,8 +45,7 @@ impl PartThreads {
         PartThreads { writable, scrubber, results, running: Vec::new() }
     }
 
-    /// Starts a thread that writes `rows` as one Parquet file. Returns a failure event if it cannot
-    /// start.
+    /// Starts a thread that writes `rows` as one part. Returns a failure event if it cannot start.
     pub(crate) fn start(&mut self, order: PartOrder, rows: Vec<Row>) -> Option<NodeEvent> {
         self.running.retain(|part| !part.thread.is_finished());
         let PartOrder { job, id, .. } = order;
@@ -62,8 +61,8 @@ impl PartThreads {
         };
         let results = self.results.clone();
         let spawned = std::thread::Builder::new().name("part".into()).spawn(move || {
-            // Columns copied from the dataset are untrusted. If they make the encoder panic, the
-            // failure must still be reported, or the job would wait forever.
+            // Kept columns are untrusted. If they make the encoder panic, the failure must still be
+            // reported, or the job would wait forever.
             let result = catch_unwind(AssertUnwindSafe(|| part.write(rows)));
             let panicked = PartFailure::Encoding("the encoder has panicked".into());
             // Fails only during shutdown.
@@ -81,8 +80,8 @@ impl PartThreads {
     }
 
     /// Gives each running thread of the cancelled `job` a few more seconds of CPU time to encode
-    /// its Parquet file, because a cancelled job still saves its finished rows. This includes the
-    /// job's threads for which the coordinator has already stopped waiting.
+    /// its part, because a cancelled job still saves its finished rows. This includes the job's
+    /// threads for which the coordinator has already stopped waiting.
     pub(crate) fn limit(&self, job: JobId) {
         for part in self.running.iter().filter(|part| part.job == job) {
             part.cancellation.request();
@@ -126,8 +125,7 @@ impl PartThread {
         Ok(LoggedPart { accuracy, ..order.record(&rows, file, kind) })
     }
 
-    /// Writes `content` to the output directory under a temporary name. The node that manages the
-    /// job's table later renames the file into the table.
+    /// Stages `content` in the destination. The job's writer later renames the file into the table.
     fn stage(
         &self,
         area: &StagingArea,

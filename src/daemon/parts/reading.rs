@@ -1,5 +1,5 @@
-//! Serves the parts (Parquet files) of a result table to clients, which may lack the mount or the
-//! credentials for the output directory.
+//! Serves the [parts](dlc_protocol::parts) of a table to clients, which may lack the mount or the
+//! credentials for the destination.
 
 use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
 use dlc_protocol::listing::ByteRange;
@@ -7,7 +7,7 @@ use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_sink::{StorageError, list_parts, recorded_commits};
 use dlc_source::Writable;
 
-/// Lists the Parquet files of the table in the directory `root`. May block.
+/// Lists the parts of the table in the directory `root`. May block.
 pub(crate) fn list(writable: &Writable, root: &str) -> Reply {
     let parts = writable.destination(root).and_then(|storage| list_parts(&*storage));
     parts.map_or_else(|error| refuse(root, &error), Reply::Parts)
@@ -19,8 +19,7 @@ pub(crate) fn commits(writable: &Writable, root: &str) -> Reply {
     commits.map_or_else(|error| refuse(root, &error), Reply::TableCommits)
 }
 
-/// Reads up to [`PART_CHUNK_MAX`] bytes at `offset` of the Parquet file `name` in `root`. May
-/// block.
+/// Reads up to [`PART_CHUNK_MAX`] bytes at `offset` of the part `name` in `root`. May block.
 pub(crate) fn read(writable: &Writable, root: &str, name: PartName, offset: u64) -> Reply {
     let range = ByteRange { offset: offset.min(i64::MAX as u64), length: PART_CHUNK_MAX };
     let storage = writable.destination(root);

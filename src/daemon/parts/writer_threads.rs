@@ -1,12 +1,9 @@
-//! The `writer` threads. Each drives the [`Writer`] of one job, which maintains the table in the
-//! job's output directory while this node holds the lease on that table.
+//! The `writer` threads. Each drives the [`Writer`] of one job.
 //!
-//! The *lease* is the exclusive right to change the table's files. *Orders* are a writer's complete
-//! current instructions, so only the newest orders matter. Their goal is `Abandon` if the job was
-//! cancelled or has failed, and their *generation* numbers the job's successive writers.
+//! [`WriterOrders`] are complete, so only the newest orders matter.
 //!
-//! Any access to an output directory can hang, so these threads are never joined. A stopped thread
-//! exits when its access returns, and the lease keeps it from doing harm until then.
+//! Any access to a destination can hang, so these threads are never joined. A stopped thread exits
+//! when its access returns, and the table lease keeps it from doing harm until then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,8 +28,8 @@ use crate::storage::scrub::Scrubber;
 /// Delay before another attempt to read the class names of a job's model from SDFS.
 const LABEL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The channel to the thread that manages one job's output table. New instructions replace unread
-/// instructions. Dropping the mailbox stops the thread.
+/// The channel to the thread of one job's writer. New orders replace unread orders. Dropping the
+/// mailbox stops the thread.
 struct Mailbox {
     sender: Sender<WriterOrders>,
     /// A second receiver of the channel, with which the sender discards outdated instructions.
@@ -40,8 +37,8 @@ struct Mailbox {
     cancellation: Cancellation,
 }
 
-/// Starts, instructs and stops the threads that manage the output tables of jobs, on behalf of the
-/// `node` thread. No method blocks.
+/// Starts, instructs and stops the threads of writers, on behalf of the `node` thread. No method
+/// blocks.
 pub(crate) struct WriterThreads {
     writable: Writable,
     scrubber: Scrubber,
@@ -54,8 +51,8 @@ impl WriterThreads {
         WriterThreads { writable, scrubber, results, mailboxes: BTreeMap::new() }
     }
 
-    /// Passes new instructions to the thread that manages a job's output table, and starts that
-    /// thread if necessary. Returns a failure event if the thread cannot start.
+    /// Passes new orders to the thread of a job's writer, and starts that thread if necessary.
+    /// Returns a failure event if the thread cannot start.
     pub(crate) fn send(&mut self, orders: WriterOrders) -> Option<NodeEvent> {
         let WriterOrders { job, generation, .. } = orders;
         if !self.mailboxes.contains_key(&job)
@@ -157,8 +154,8 @@ impl WriterThread {
         Ok(())
     }
 
-    /// Does the next step of work on the output table, which changes at most one batch of files.
-    /// Returns the time until the following step is due.
+    /// Does the next step of work on the table, which changes at most one batch of files. Returns
+    /// the time until the following step is due.
     fn step(&mut self) -> Duration {
         let due = self.writer.step(self.clock.now(), &self.environment);
         if let Some(report) = self.writer.poll_report(self.clock.now()) {

@@ -1,6 +1,5 @@
-//! The `fetch-N` threads: replicate blobs from other nodes to the local disk.
-//!
-//! A *blob* is the immutable content of one version of an SDFS file.
+//! The `fetch-N` threads: replicate [blobs](dlc_protocol::types::Blob) from other nodes to the
+//! local disk.
 //!
 //! There are two pools. One repairs under-replicated files, and is throttled while this node runs
 //! inference. The other fetches new files, for which clients are waiting. SDFS decides which blobs

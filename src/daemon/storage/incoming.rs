@@ -1,6 +1,5 @@
-//! Receives an upload: writes its blobs to disk and verifies them against the sender's digests.
-//!
-//! A *blob* is the immutable content of one version of an SDFS file.
+//! Receives an upload: writes its [blobs](dlc_protocol::types::Blob) to disk and verifies them
+//! against the sender's digests.
 //!
 //! The blobs can be read while they arrive, so that forwarding to other nodes is pipelined.
 

@@ -1,7 +1,5 @@
 //! Scrubbing: verifies local replicas, and reports lost ones to the state machine for repair.
 //!
-//! A replica is stored as a *blob* file, in one of the subdirectories that are called *shards*.
-//!
 //! A node starts without opening its replicas, so the `scrub` thread first checks all their
 //! *trailers*, the metadata at the end of each file. It then verifies every replica once per
 //! period, spreading the reads evenly over it. The `fsck` command verifies them all at full speed.

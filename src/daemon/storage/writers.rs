@@ -2,7 +2,7 @@
 //! disk I/O. Uploads bypass them: the `connection-N` threads write those (see `incoming`).
 //!
 //! `log` writes the Raft log. `disk` saves the node's *identity* (its name, ids, incarnation and
-//! known members) and the event history, and removes *blobs*, the files of SDFS replicas.
+//! known members) and the event history, and removes blobs.
 //!
 //! Both execute their commands in order. If the disk is full, writes of the log and of the node's
 //! identity are retried until there is space. Any other error in those writes terminates the

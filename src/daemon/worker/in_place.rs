@@ -1,5 +1,5 @@
-//! Reads and decodes inputs directly from a *share* (a directory or bucket given by `--share`),
-//! without ever blocking the `preprocess` thread on that storage.
+//! Reads and decodes inputs directly from a share, without ever blocking the `preprocess` thread on
+//! that storage.
 //!
 //! ```text
 //! preprocess ──► queue ──► the share's I/O threads ──► compute threads ──► preprocess
@@ -9,9 +9,8 @@
 //! reading overlaps with decoding and inference. A task does not wait long for a stalled read. The
 //! read continues, and a later task gets its result.
 //!
-//! A *shard* is a file with many inputs, such as a tar archive. A job's *root* is its input
-//! location, where this node must first verify that it sees the same data as the other nodes. If an
-//! input is *postponed*, the coordinator assigns it again without counting a failure.
+//! This node must first verify that it sees the same root as the other nodes. If an input is
+//! *postponed*, the coordinator assigns it again without counting a failure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -41,7 +40,7 @@ const RUNNING_CHUNKS_PER_THREAD: usize = 2;
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of images that are decoded as one group if their files are in memory already.
 const MEMORY_CHUNK_INPUTS_MAX: usize = 8;
-/// Maximum number of inputs that are read together from one shard (such as a tar archive).
+/// Maximum number of inputs that are read together from one shard.
 const SHARD_CHUNK_INPUTS_MAX: usize = 64;
 const SHARD_CHUNK_BYTES_MAX: u64 = 16 << 20;
 /// The size that is assumed for a file of unknown size, such as an entry of a list of paths.
@@ -56,8 +55,7 @@ const FAIL_AFTER: Duration = Duration::from_secs(50);
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
     pub(crate) input: SharedFile,
-    /// The encoded image, if the node has already read it while listing its archive or Parquet
-    /// file.
+    /// The encoded image, if the node has already read it while listing its shard.
     pub(crate) image: Option<EncodedImage>,
     pub(crate) spec: Arc<DecodeSpec>,
 }
@@ -104,7 +102,7 @@ impl Origin {
 struct LocatedFile {
     origin: Origin,
     locator: Locator,
-    /// The image, if the node has read it while listing its archive or Parquet file.
+    /// The image, if the node has read it while listing its shard.
     image: Option<EncodedImage>,
     /// The downloaded image, if the input is a URL. URLs are downloaded before their task starts.
     downloaded: Option<Arc<Body>>,

@@ -1,9 +1,6 @@
 //! The `infer` thread: runs each task as one [`Pass`] of the model over the task's images, and
 //! reports its result.
 //!
-//! A *runner* is a sandboxed subprocess that executes a model. An *outcome* is an image's result
-//! row, or the reason why it has none.
-//!
 //! A node runs only one task at a time: this thread is sequential, and the state machine accepts no
 //! second task. Retries are left to the coordinator, which can choose another node.
 

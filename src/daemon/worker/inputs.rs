@@ -1,8 +1,7 @@
-//! Reads a task's inputs from SDFS, and decodes them on the compute threads. Inputs in a shared
-//! directory or bucket are left to [`in_place`](super::in_place).
+//! Reads a task's inputs from SDFS, and decodes them on the compute threads. Inputs in a share are
+//! left to [`in_place`](super::in_place).
 //!
-//! A *stored* input is an SDFS file, whose content is a *blob*. A *shared* input lies in a *share*,
-//! a location that the node may read directly (`--share`).
+//! A *stored* input is an SDFS file, and a *shared* input lies in a share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +40,7 @@ pub(crate) fn unavailable(reason: impl ToString) -> Outcome {
 pub(crate) enum Fetched {
     /// The decoded image of an SDFS file, or the reason why it could not be read or decoded.
     Decoded(Decoded),
-    /// An input in a shared directory or bucket, which the caller still has to read and decode.
+    /// An input in a share, which the caller still has to read and decode.
     InPlace(SharedFile, Option<EncodedImage>),
 }
 
@@ -77,8 +76,7 @@ pub(crate) struct InputKey {
 /// An input, with the information that is needed to read it.
 pub(crate) enum LocatedInput {
     Stored(LocatedBlob),
-    /// A file in a shared directory or bucket, with its image if that was read while listing its
-    /// archive or Parquet file.
+    /// A file in a share, with its image if that was read while listing its shard.
     Shared(SharedFile, Option<EncodedImage>),
 }
 

@@ -1,9 +1,6 @@
 //! Serves this node's model directory to clients, so that they can publish its models, and
 //! to SDFS, which restores lost files from it.
 //!
-//! To *publish* a model is to store its weights and its *manifest*, the TOML file that describes
-//! it, in SDFS, so that jobs can use the model.
-//!
 //! Requests carry a plain file name, never a path, so a client cannot read outside the directory.
 //! The Python wheel ships without the pretrained weights, which are [fetched](fetch) when a client
 //! first asks for them.

@@ -42,8 +42,8 @@ impl Prefetcher {
         self.pending.is_empty()
     }
 
-    /// Returns whether the next batch is in a shared directory or bucket. Such reads are
-    /// asynchronous, whereas reads from SDFS block the caller.
+    /// Returns whether the next batch is in a share. Such reads are asynchronous, whereas reads
+    /// from SDFS block the caller.
     pub(crate) fn is_next_shared(&self) -> bool {
         self.pending.front().is_some_and(QueuedInput::is_shared)
     }

@@ -10,9 +10,7 @@
 //! The task's inputs go first, and each stage stops while the next one is full. An image that
 //! cannot be read or decoded is reported with the reason, and the rest of its task still runs.
 //!
-//! A *share* is a directory or bucket prefix that the node may read (`--share`). The
-//! `InPlaceReader` reads from shares in the background. An *outcome* is an image's result row, or
-//! the reason why it has none.
+//! The `InPlaceReader` reads from shares in the background.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};

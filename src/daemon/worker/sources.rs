@@ -1,12 +1,8 @@
 //! The `sources` thread: checks and lists the input directories and buckets of jobs, and passes
 //! their URLs to the [`Downloader`].
 //!
-//! A listing proceeds in *pages* of files, each of which starts at a *cursor*. A *shard* is a file
-//! with many inputs, such as a tar archive.
-//!
-//! A job's *root* is its input location, which lies in a *share* (a location given by `--share`).
-//! The same path may lead to different data on different machines, so each node first verifies the
-//! root against *witnesses*: sample files from the first page of the listing.
+//! The same path may lead to different data on different machines, so each node first verifies a
+//! job's root against its witnesses.
 //!
 //! The accesses themselves run on the [`IoThreads`](dlc_source::IoThreads) of each share. If a
 //! share stalls, this thread reports a failure in their place, so every command completes.
@@ -33,7 +29,7 @@ use crate::storage::scrub::Scrubber;
 
 /// Capacity of the channel to this thread.
 pub(crate) const COMMANDS_MAX: usize = 64;
-/// How often a waiting thread checks whether a directory or bucket has stalled.
+/// How often a waiting thread checks whether a share has stalled.
 pub(crate) const STALL_POLL_PERIOD: Duration = Duration::from_millis(200);
 /// Time without a command after which a job is assumed to have ended, and its state is dropped.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
@@ -70,8 +66,7 @@ impl NodeFault {
     }
 }
 
-/// The locations that this node may read (`--share`), and the state of each job's input directory.
-/// Clones share that state.
+/// This node's shares, and the state of each job's root. Clones share that state.
 #[derive(Clone, Default)]
 pub(crate) struct JobSources {
     pub(crate) shares: Shares,
@@ -79,8 +74,8 @@ pub(crate) struct JobSources {
     jobs: Arc<Mutex<BTreeMap<JobId, Arc<JobSource>>>>,
 }
 
-/// A job's input directory, which this node has compared with sample files of the job's listing.
-/// Tasks may read from it as long as `path` still leads to the directory that `id` identifies.
+/// A job's root, which this node has compared with its witnesses. Tasks may read from it as long as
+/// `path` still leads to the directory that `id` identifies.
 #[derive(Clone, PartialEq)]
 pub(crate) struct VerifiedRoot {
     pub(crate) path: Arc<str>,
@@ -179,14 +174,14 @@ struct SourceState {
     decompressors: Decompressors,
 }
 
-/// Records that a directory passed the comparison with `witnesses` (sample files from the listing).
-/// A confirmed directory is not compared again, so later changes to those files do no harm.
+/// Records that a directory passed the comparison with `witnesses`. A confirmed directory is not
+/// compared again, so later changes to those files do no harm.
 #[derive(PartialEq)]
 struct Verified {
     id: Option<RootId>,
     witnesses: Vec<Witness>,
     /// Whether the directory is known to match. If false, the comparison was inconclusive, because
-    /// the sample files are missing or have changed.
+    /// the witnesses are missing or have changed.
     is_confirmed: bool,
 }
 
@@ -214,8 +209,8 @@ impl JobSource {
         Ok(access)
     }
 
-    /// Verifies the directory against sample files of the job's listing. If there are none yet,
-    /// hashes its first entries, which shows which nodes see the same directory.
+    /// Verifies the root against its witnesses. If there are none yet, hashes its first entries,
+    /// which shows which nodes see the same directory.
     fn examine(&self, listed: &listing::Source) -> Result<Access, RootError> {
         if listed.selection.uploaded.is_some() {
             // An uploaded list comes from SDFS, so it is the same on all nodes.

@@ -41,8 +41,8 @@ fn all_eight_orientations_are_applied() {
         let file = png_with_orientation(&stored, orientation);
         assert_eq!(decode(&file), Ok(upright.clone()), "{orientation}");
         let tensor = preprocess_image(&file, &input).expect("accepted");
-        // If the image is stored sideways, its horizontal and vertical resize passes swap their
-        // order. Each pass rounds, so a pixel value may differ by 1.
+        // If the image is stored sideways, its axes are resized in the other order. The pixels are
+        // rounded after each axis, so a value may differ by 1.
         assert!(max_difference(&tensor, &expected) < 1.01, "{orientation}");
         let mut rotated = decode(&jpeg(&stored)).expect("accepted");
         rotated.apply_orientation(Orientation::from_exif(orientation).expect("1 to 8"));

@@ -1,6 +1,4 @@
 //! Why a detector is refused, with the settings by which a user can resolve the ambiguity.
-//!
-//! A layout is the output format of one family of detectors.
 
 /// Why the outputs of a detector cannot be decoded. The message follows a list of the outputs.
 #[derive(Debug, thiserror::Error)]

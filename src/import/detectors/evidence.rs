@@ -1,7 +1,4 @@
 //! The inputs and the result of recognizing a detector's layout.
-//!
-//! A layout is the output format of one family of detectors. An output's role says what it holds,
-//! such as scores, boxes or an embedding.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,6 @@
 //! Recognizes the detectors that return three parallel lists: boxes, confidences and classes.
 //!
-//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
-//! and any outputs for a test image. A layout is the output format of one family of detectors. In a
-//! shape, -1 is an unknown size.
+//! In a shape, -1 is an unknown size.
 
 use dlc_model::manifest::{Layout, Role};
 

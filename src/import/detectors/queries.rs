@@ -4,9 +4,6 @@
 //! Most queries find nothing in a test image, and the logits show how the model says so. DETR has a
 //! last class "no object", which then wins the softmax. Its successors judge each class with a
 //! sigmoid, so all their logits are then negative.
-//!
-//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
-//! and any outputs for a test image. A layout is the output format of one family of detectors.
 
 use dlc_model::manifest::{Detector, Layout, Role};
 

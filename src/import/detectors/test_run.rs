@@ -54,7 +54,7 @@ pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
     }
 }
 
-/// Returns whether a test run could help to recognize a detector. Other models skip the run,
+/// Returns whether a test pass could help to recognize a detector. Other models skip the pass,
 /// because loading a model takes seconds.
 fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
     // The metadata of Ultralytics suffices, except that its RT-DETR has two output formats.

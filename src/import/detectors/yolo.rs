@@ -1,8 +1,6 @@
 //! Recognizes the detectors that return their boxes and classes in one matrix, as YOLO does.
 //!
-//! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
-//! and any outputs for a test image. A layout is the output format of one family of detectors. A
-//! head is what a model appends to each box: mask coefficients, keypoints or an angle. An
+//! A head is what a model appends to each box: mask coefficients, keypoints or an angle. An
 //! end-to-end export returns final boxes, which need no non-maximum suppression.
 
 use dlc_model::manifest::{Detector, Layout, Role, YoloHead};
@@ -198,7 +196,7 @@ fn infer_layout(
 
 /// Returns the layout of an RT-DETR from Ultralytics, if each box has a confidence and a class.
 /// Older releases export a probability per class instead. With two classes both forms have six
-/// columns, so the values of the test run decide.
+/// columns, so the values of the test pass decide.
 fn infer_ultralytics_detr(evidence: &Evidence, columns: i64) -> Result<Layout, DetectorError> {
     let (matrix, _) = find_matrix(evidence).ok_or(DetectorError::UnknownLayout)?;
     let boxes = matrix.values.as_chunks::<6>().0;

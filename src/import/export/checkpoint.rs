@@ -1,7 +1,5 @@
 //! Downloads and checks the checkpoints that transformers, timm, open_clip and PEFT save. Checks
 //! that need no Python run here, before the weights are downloaded or an environment is created.
-//!
-//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX.
 
 mod companions;
 mod identity;

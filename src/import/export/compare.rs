@@ -1,8 +1,7 @@
 //! The limits within which dlc's results must [agree](dlc_model::compare) with the results of the
 //! original Python model.
 //!
-//! A level is one step of an 8-bit pixel value. A map is a result with one class, opacity or depth
-//! per pixel.
+//! A level is one step of an 8-bit pixel value.
 
 use dlc_model::compare::{self, BoxLimits, BoxMatch, Position};
 pub(super) use dlc_model::compare::{Mismatch, Prediction, map};

@@ -1,8 +1,7 @@
 //! Decides which files and environment variables the exporter gets in its
 //! [sandbox](dlc_sandbox::ExporterProfile).
 //!
-//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX. It is
-//! confined because the checkpoint is untrusted.
+//! The exporter is confined because the checkpoint is untrusted.
 
 use std::collections::BTreeMap;
 use std::fs;

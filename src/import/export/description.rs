@@ -1,13 +1,8 @@
-//! Reads what the exporter has found out about a model, and turns that into a manifest.
+//! Reads what the exporter has found out about a model, and turns that into a
+//! [manifest](dlc_model::manifest).
 //!
 //! `dlc_export/reference.py` writes the description. The preprocessing comes from it alone, and not
 //! from files such as `preprocessor_config.json`.
-//!
-//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX. A
-//! manifest is the TOML file that describes a model's preprocessing, outputs and labels. An
-//! output's role says what it holds, such as scores, boxes or an embedding. A layout is the output
-//! format of one family of detectors. A shipped graph is the ONNX graph of a popular model, without
-//! weights, that is embedded in dlc so that the model needs no Python.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -3,8 +3,6 @@
 //! The build of torch that pip finds by default does not import without 3.4 GB of CUDA libraries.
 //! So torch comes from conda-forge if a conda client is installed. pip installs the other packages,
 //! with the user's configuration.
-//!
-//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;

@@ -1,6 +1,4 @@
 //! Why an export has failed. [`crate::ImportError`] adds the model's name to these messages.
-//!
-//! The exporter is dlc's Python package `dlc_export`, which converts a checkpoint to ONNX.
 
 use std::io;
 use std::path::PathBuf;

@@ -13,8 +13,6 @@
 //! The checks decode JPEG files in full. The effect of reduced decoding is only reported, because a
 //! job can turn it off.
 //!
-//! A runner is the sandboxed subprocess in which a model runs. The predictor is the code that turns
-//! image files into result rows. A map is a result with one class, opacity or depth per pixel.
 //! Reduced decoding saves time by decoding a large JPEG at a lower resolution.
 
 use std::fmt;

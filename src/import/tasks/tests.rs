@@ -94,8 +94,8 @@ fn one_vector_is_class_scores_unless_it_may_be_something_else() {
     model(&[("y", &[3])]).labels(3).config(json!({ "problem_type": "regression" })).gives("=raw");
 }
 
-/// The warm-up is the trial run of a model when it is loaded. An inferred task could fail in that
-/// run, for example if the output's size is dynamic or differs from the number of labels.
+/// An inferred task could fail in the warm-up, for example if the output's size is dynamic or
+/// differs from the number of labels.
 #[test]
 fn an_explicit_task_wins_over_a_guess_that_the_warm_up_could_refute() {
     let map = || model(&[("y", &[1, -1, -1])]);

@@ -64,7 +64,7 @@ pub(crate) struct Bfloat16Model {
     /// CPU time for the largest image, as the warm-up predicts it. That includes the compilation
     /// that each new shape needs.
     image_time: Duration,
-    /// The first error of a run, which all later requests get too.
+    /// The first error of a pass, which all later requests get too.
     failure: OnceLock<BackendError>,
 }
 
@@ -157,8 +157,8 @@ fn compile(file: &[u8], options: &RunnerOptions) -> Result<Session, BackendError
     Ok(session)
 }
 
-/// Returns the maximum number of images per batch. Returns `None` if the graph declares batches
-/// but cannot compute them, so that a run of `session` may have failed.
+/// Returns the maximum number of images per batch. Returns `None` if the graph declares batches but
+/// cannot compute them, so that a pass of `session` may have failed.
 fn choose_batch_size(
     session: &Session,
     signature: &Signature,

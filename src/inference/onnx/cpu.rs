@@ -1,8 +1,8 @@
 //! Runs an ONNX model on the compute threads.
 //!
-//! A *round* is one request from the node, with many images. Each thread runs its share of a round
-//! alone. This data parallelism is faster than intra-op parallelism, especially for small
-//! operators. The threads share one session, and so its weights.
+//! Each thread runs its share of a [round](crate::runner) alone. This data parallelism is faster
+//! than intra-op parallelism, especially for small operators. The threads share one session, and so
+//! its weights.
 
 use std::time::Duration;
 

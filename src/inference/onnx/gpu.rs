@@ -34,7 +34,7 @@ pub(crate) struct GpuModel {
     /// The model's session, locked because GPU providers do not support concurrent runs.
     session: Mutex<Session>,
     operators: Operators,
-    /// Maximum number of images in one run. It is halved whenever the GPU's memory runs out.
+    /// Maximum number of images in one pass. It is halved whenever the GPU's memory runs out.
     batch_size: AtomicUsize,
     /// The time of the largest batch in the warm-up.
     batch_time: Duration,
@@ -84,7 +84,7 @@ impl GpuModel {
         let largest = required.unwrap_or(ROUND_IMAGES_MAX.min(BATCH_VALUES_MAX / input.len()));
         let mut size = required.unwrap_or(1);
         while size <= largest && self.batch_time < BATCH_TIME {
-            // The first run of each size may compile kernels.
+            // The first pass of each size may compile kernels.
             match self.time_batch(input, size).and_then(|_| self.time_batch(input, size)) {
                 Ok(time) => self.batch_time = time,
                 // A smaller batch has succeeded, so keep its size.

@@ -13,7 +13,7 @@ use super::session::{SessionOptions, evaluate, start_session, to_input};
 use super::{STACK_BYTES, TEST_MODEL, first_session_bytes, time_limit};
 use crate::runner::tensors;
 
-/// Size limit of the outputs of one run, in bytes. The caller holds them in memory.
+/// Size limit of the outputs of one pass, in bytes. The caller holds them in memory.
 const OUTPUT_BYTES_MAX: usize = 1_000_000_000;
 
 /// An unmodified ONNX model in one session. Its time and memory limits come from the sizes of its

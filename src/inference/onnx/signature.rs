@@ -39,7 +39,7 @@ pub(super) struct Signature {
     is_batched: BTreeMap<String, bool>,
 }
 
-/// The inputs of one run.
+/// The inputs of one pass.
 pub(super) struct Batch {
     inputs: Vec<DynValue>,
     /// The number of real images in the batch.
@@ -101,7 +101,7 @@ impl Signature {
         self.batch(&vec![image.borrowed(); count])
     }
 
-    /// Returns the batch size that each run must have, or `None` if any size works.
+    /// Returns the batch size that each pass must have, or `None` if any size works.
     pub(super) fn required_batch_size(&self) -> Option<usize> {
         let takes_batches =
             self.takes_batches && self.is_batched.values().any(|is_batched| *is_batched);

@@ -1,6 +1,4 @@
-//! The request loop of a *runner*, the sandboxed process in which a node runs a model.
-//!
-//! A *round* is one request to run the model on many images.
+//! The request loop of a [runner](crate::runner).
 
 use std::io;
 use std::ops::Range;
@@ -56,8 +54,8 @@ pub trait Model: Send + Sync {
     fn readiness(&self) -> Readiness;
 }
 
-/// Serves the node's requests in a model's sandboxed process. The first request is the weights
-/// file, which `load` turns into a model. Each later request runs that model on images.
+/// Serves the node's requests in a runner. The first request is the weights file, which `load`
+/// turns into a model. Each later request runs that model on images.
 ///
 /// # Errors
 ///

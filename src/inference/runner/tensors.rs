@@ -1,4 +1,4 @@
-//! The encoding of the tensors that a model's sandboxed process returns. For each image and each
+//! The encoding of the tensors that a [runner](crate::runner) returns. For each image and each
 //! requested output, it has the number of dimensions, their sizes, whether the elements are
 //! integers, and the elements, all in native byte order.
 

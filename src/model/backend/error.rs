@@ -1,9 +1,5 @@
 //! The errors of inference backends. They are serializable, so that they keep their type when they
 //! leave a sandbox process.
-//!
-//! A runner is the sandboxed subprocess in which a model runs. The warm-up is the trial run of a
-//! model when it is loaded. A manifest is the TOML file that describes a model's preprocessing,
-//! outputs and labels.
 
 use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
@@ -165,7 +161,7 @@ pub enum SignatureError {
     /// An output of a batch has this shape, which does not begin with the number of images.
     #[error("the model returns the shape {0:?} for a batch: export it with a batch size of 1")]
     OutputShape(Vec<usize>),
-    /// The trial run after loading the model has given an error row with this message.
+    /// The warm-up has given an error row with this message.
     #[error("{0}")]
     WarmUpRow(String),
 }

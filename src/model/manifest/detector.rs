@@ -1,6 +1,4 @@
 //! The table `[detector]` of a manifest: how the outputs of a detector are decoded.
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels.
 
 use std::fmt;
 

@@ -1,8 +1,4 @@
 //! The errors of reading and validating a manifest.
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. A chain
-//! is a detector with a second model that runs on each box (`--each-box`), and a bundle is several
-//! models that run on the same images (`--also`).
 
 use std::io;
 use std::path::PathBuf;

@@ -15,8 +15,7 @@ pub struct Output {
     /// What the output is used for, unless a job selects outputs by name.
     pub role: Option<Role>,
     /// How the output's values become confidences. An output without an activation cannot serve as
-    /// class scores. For a per-pixel map, a trial run when the model is loaded determines the
-    /// activation.
+    /// class scores. For a per-pixel map, the warm-up determines the activation.
     pub activation: Option<Activation>,
     /// The output's shape for one image, if the graph declares it. A dynamic dimension is -1.
     pub shape: Option<Vec<i64>>,
@@ -54,8 +53,7 @@ pub enum Activation {
     Sigmoid,
     /// The identity, for scores that are already probabilities.
     None,
-    /// [`Activation::Softmax`], unless a trial run when the model is loaded shows that the scores
-    /// already sum to 1.
+    /// [`Activation::Softmax`], unless the warm-up shows that the scores already sum to 1.
     Auto,
 }
 

@@ -1,6 +1,4 @@
 //! The manifests of release 0.1 that later releases cannot run.
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels.
 
 /// Returns whether the manifest `text` describes the built-in `siglip` of release 0.1, or a linear
 /// probe on it. Only that model had the calibration tables `[zero_shot]` and `[support]`. Such

@@ -1,9 +1,5 @@
 //! Rows with the most probable labels, from a model's own scores or from a linear head on its
 //! embeddings.
-//!
-//! An `Outcome` is the result for one image, such as an encoded row or an error message. The model
-//! is untrusted, so the work on each image is charged to a budget of bytes and of steps, where a
-//! step is about one comparison.
 
 use std::collections::HashSet;
 

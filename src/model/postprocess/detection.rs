@@ -1,9 +1,4 @@
 //! Rows with the boxes and labels of the objects in an image.
-//!
-//! An `Outcome` is the result for one image, such as an encoded row or an error message. A `Plan`
-//! describes how the image was resized, cropped and padded for the model. An upright image has its
-//! EXIF orientation applied. The model is untrusted, so the work on each image is charged to a
-//! budget of bytes and of steps, where a step is about one comparison.
 
 mod bounds;
 mod crops;

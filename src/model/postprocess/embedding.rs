@@ -1,8 +1,4 @@
 //! Rows with an embedding, and no labels.
-//!
-//! An `Outcome` is the result for one image, such as an encoded row or an error message. The model
-//! is untrusted, so the work on each image is charged to a budget of bytes and of steps, where a
-//! step is about one comparison.
 
 use dlc_image::Geometry;
 use dlc_protocol::job::OutputSpec;

@@ -4,9 +4,7 @@
 //! line at a time, so memory does not grow with classes times pixels. A depth map keeps the model's
 //! resolution, because it hardly compresses.
 //!
-//! Such a result is called a map, and is stored as a PNG. A plane is one channel of the model's
-//! output. The model is untrusted, so the work on each image is charged to a budget of bytes and of
-//! steps, where a step is about one comparison.
+//! A map is stored as a PNG. A plane is one channel of the model's output.
 
 mod drawing;
 mod grid;

@@ -1,8 +1,4 @@
 //! Rows with one column per output of the model, unchanged.
-//!
-//! An `Outcome` is the result for one image, such as an encoded row or an error message. The model
-//! is untrusted, so the work on each image is charged to a budget of bytes and of steps, where a
-//! step is about one comparison.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,4 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
-//!
-//! A manifest is the TOML file that describes a model's preprocessing, outputs and labels. An
-//! output's role says what it holds, such as scores, boxes or an embedding. `--each-box` runs a
-//! second model on each box that a detector finds, and `--also` runs more models on the same
-//! images.
 
 use dlc_image::Plan;
 use dlc_protocol::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};

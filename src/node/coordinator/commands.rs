@@ -234,8 +234,7 @@ impl Coordinator {
                 self.uploads.commit(ctx.now, files)
             }
             Change::Catalog(Delete(names)) => {
-                // A job's lists of inputs and files of rows are deleted only together with its
-                // result file.
+                // A job's pages and parts are deleted only together with its result file.
                 check_not_reserved(
                     names.iter().filter(|name| matches!(name.role(), FileRole::JobPart(_))),
                 )?;
@@ -258,8 +257,8 @@ impl Coordinator {
             }
             Change::Job(Submit { spec, .. }) => {
                 check_job(spec)?;
-                // If a new coordinator cannot tell yet which nodes may write the output table, the
-                // job waits and says why.
+                // If a new coordinator cannot tell yet which nodes may write the table, the job
+                // waits and says why.
                 spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
             }
             // These commands record facts that only the coordinator has checked. From a client they
@@ -399,8 +398,8 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
 }
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {
-    // Output directories are compared as text, so another spelling would let two jobs into one
-    // directory. A job with an output directory also must not limit its number of inputs.
+    // Destinations are compared as text, so another spelling would let two jobs into one directory.
+    // A job with a destination also must not limit its number of inputs.
     if let Some(parts) = spec.parts()
         && (normalize_root(&parts.root).as_ref() != Some(&parts.root) || spec.limit.is_some())
     {

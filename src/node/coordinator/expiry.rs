@@ -1,6 +1,5 @@
 //! Ends the publications of models and the temporary datasets that their clients have abandoned, so
-//! that their files are deleted. A *publication* is a client's upload of a model's files, and a
-//! *temporary dataset* has the inputs that were uploaded for a single job.
+//! that their files are deleted.
 //!
 //! The deadlines are not in the log. A new coordinator restarts them, so an expiry may come late,
 //! but never early.

@@ -1,5 +1,5 @@
-//! Stores and loads the files of jobs for the scheduler: pages of the dataset's listing, files of
-//! the rows that the coordinator has, and `JOB.csv`.
+//! Stores and loads the files of jobs for the scheduler: pages, the [parts](dlc_protocol::parts)
+//! with logged rows, and `JOB.csv`.
 //!
 //! The coordinator's node uploads a file as a client would, and the file is fully replicated like
 //! any other upload. One log entry then adds it to both the catalog and its job. If the coordinator

@@ -1,9 +1,5 @@
 //! The coordinator: everything that only the Raft leader does.
 //!
-//! A *blob* is the contents of one file version, and a *pull* copies it to another node. A *page*
-//! is a file that lists inputs of a job, and a *part* is a Parquet file of its rows. The *view* is
-//! the current list of members.
-//!
 //! A node has a [`Coordinator`] for as long as it leads one term. All of its state is volatile: a
 //! successor reconstructs it from the log and from the nodes' reports.
 //!
@@ -62,7 +58,7 @@ enum CommitOwner {
     Upload(RequestId),
     /// A job's file that the coordinator itself has uploaded as this blob.
     Job(BlobId),
-    /// A Parquet file of rows that a worker has uploaded as this blob.
+    /// A part that a worker has uploaded as this blob.
     Worker(BlobId),
 }
 
@@ -89,8 +85,7 @@ pub(crate) struct Coordinator {
     /// When to next look for model files without a replica.
     check_models_at: Time,
     job_files: PendingFiles,
-    /// The Parquet files that workers were told to write, and whose log entries are not applied
-    /// yet.
+    /// The parts that workers were ordered to write, and whose log entries are not applied yet.
     worker_parts: BTreeMap<BlobId, WorkerPart>,
     pending: PendingRequests,
     deadlines: Deadlines,
@@ -292,9 +287,8 @@ impl Coordinator {
         ctx.propose(None, CatalogCommand::Adopt(adopted.collect()));
     }
 
-    /// Tells a member which replicas it may delete, of those that the catalog does not list for it.
-    /// If a blob has no other readable replica, the member's replica is added to the catalog
-    /// instead.
+    /// Tells a member which of its unlisted replicas it may delete. If a blob has no other readable
+    /// replica, the member's replica is added to the catalog instead.
     fn handle_unlisted(
         &mut self,
         ctx: &mut Context,

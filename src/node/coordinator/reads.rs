@@ -1,8 +1,6 @@
 //! Builds the coordinator's replies from the replicated state.
 //!
-//! To *locate* a file is to name the live nodes that have its replicas. A *part* is a Parquet file
-//! of a job's rows, and *unsealed* rows are in no part yet. `Reply::Pending` tells the client to
-//! ask again.
+//! `Reply::Pending` tells the client to ask again.
 
 use std::net::SocketAddr;
 
@@ -99,7 +97,7 @@ impl Coordinator {
         })
     }
 
-    /// Returns the names of the Parquet files of `job` that have no readable replica.
+    /// Returns the names of the parts of `job` that have no readable replica.
     fn lost_parts(&self, ctx: &Context, job: JobId) -> Vec<FileName> {
         let catalog = &ctx.state.catalog;
         let prefix = stored_parts_prefix(job);
@@ -114,8 +112,8 @@ impl Coordinator {
         lost
     }
 
-    /// Returns the addresses of the members that may write to the output directory `root`, or
-    /// `None` if that is not known yet.
+    /// Returns the addresses of the members that may write to the destination `root`, or `None` if
+    /// that is not known yet.
     pub(super) fn find_writers(
         &self,
         ctx: &Context,
@@ -129,8 +127,8 @@ impl Coordinator {
         Ok(Some(members.map(|member| member.addr).collect()))
     }
 
-    /// Returns whether `dataset` is a path or an address that some member may read (`--share`), or
-    /// `None` if that is not known yet.
+    /// Returns whether `dataset` is a path or an address in some member's shares, or `None` if that
+    /// is not known yet.
     pub(super) fn is_shared(&self, ctx: &Context, dataset: &str) -> Option<bool> {
         let Some((root, _)) = split_root(dataset) else { return Some(false) };
         self.scheduler.has_share(ctx.now, |share| is_below(&root, share))
@@ -278,8 +276,7 @@ impl Coordinator {
     }
 }
 
-/// Returns the address of each live member that has unwritten rows of `job` in memory, with the
-/// span of those rows.
+/// Returns the address of each live member that holds rows of `job`, with the span of those rows.
 fn row_holders(ctx: &Context, job: &Job) -> Vec<(SocketAddr, RowSpan)> {
     let mut holders = Vec::new();
     for (node, held) in &job.held {

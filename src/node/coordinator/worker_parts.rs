@@ -1,8 +1,5 @@
 //! Carries out the scheduler's requests for [parts that workers write](dlc_protocol::held).
 //!
-//! A *part* is a Parquet file with rows from a worker's memory. An *order* tells the worker to
-//! write it, either to SDFS or to the job's output directory.
-//!
 //! The coordinator retransmits the order until the worker reports the part. A part in SDFS then
 //! gets its missing replicas. One log entry commits the part. If a takeover interrupts this, the
 //! worker still holds the rows, and the next coordinator orders another part.
@@ -20,16 +17,15 @@ use dlc_scheduler::part_orders::PartRequest;
 use super::{CommitOwner, Coordinator, send_to_worker};
 use crate::context::Context;
 
-/// Retransmission interval of the order to a worker to write its rows as a Parquet file. The worker
-/// answers each copy, even while it writes.
+/// Retransmission interval of a [`PartOrder`]. The worker answers each copy, even while it writes.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive unanswered transmissions of an order to write rows, after which the
 /// worker's rows count as lost. The failure detector may never remove a worker that only the
 /// coordinator cannot reach.
 const UNANSWERED_MAX: u32 = 15;
 
-/// A Parquet file of rows that the coordinator has ordered a worker to write. The coordinator
-/// tracks the file until the Raft log entry that commits the file is applied.
+/// A part that the coordinator has ordered a worker to write. The coordinator tracks the part until
+/// the log entry that commits it is applied.
 pub(super) struct WorkerPart {
     job: JobId,
     node: NodeId,
@@ -37,11 +33,11 @@ pub(super) struct WorkerPart {
 }
 
 enum Stage {
-    /// The worker has not reported the Parquet file as written yet.
+    /// The worker has not reported the part as written yet.
     Ordered { order: Box<PartOrder>, resend_at: Time, unanswered: u32 },
-    /// The Parquet file is uploaded to SDFS, and waits for its remaining replicas.
+    /// The part is uploaded to SDFS, and waits for its remaining replicas.
     Replicating(Box<LoggedPart>),
-    /// The Parquet file is proposed as the log entry with this index.
+    /// The part is proposed as the log entry with this index.
     Proposed(Index),
 }
 
@@ -79,8 +75,8 @@ impl Coordinator {
         let job = ctx.state.jobs.job(job).ok_or(Refusal::UnknownJob(job))?;
         let worker = ctx.view.members.get(&node).ok_or(Refusal::Busy)?;
         let span = RowSpan::of(&inputs);
-        // A job with an output directory (`job.writing`) uses a temporary name. If its part goes to
-        // SDFS, the part stays there only until the node that manages the table has read it.
+        // A job with a destination (`job.writing`) uses a temporary name. If its part goes to SDFS,
+        // the part stays there only until the writer has read it.
         let name =
             if job.writing.is_some() { span.pending_name(job.id) } else { span.part_name(job.id) };
         let (id, target) = match staging {
@@ -103,8 +99,8 @@ impl Coordinator {
         })
     }
 
-    /// Repeats the orders to write Parquet files that have no result yet, and gives up on workers
-    /// that are gone or silent.
+    /// Repeats the part orders that have no result yet, and gives up on workers that are gone or
+    /// silent.
     pub(super) fn resend_part_orders(&mut self, ctx: &mut Context) {
         let mut lost = Vec::new();
         for (id, WorkerPart { job, node, stage }) in &mut self.worker_parts {
@@ -126,7 +122,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles a worker's reply to an order to write its rows as a Parquet file.
+    /// Handles a worker's reply to a [`PartOrder`].
     pub(crate) fn handle_part_report(&mut self, ctx: &mut Context, report: PartReport) {
         let id = report.id;
         // A report may be repeated, or answer the order of an earlier coordinator.
@@ -151,8 +147,7 @@ impl Coordinator {
         self.new_files.insert(CommitOwner::Worker(id), self.planner.add_new_files(&files));
     }
 
-    /// Proposes a worker's Parquet file to the Raft log, or gives up on it if its replication has
-    /// failed.
+    /// Proposes a worker's part to the Raft log, or gives up on it if its replication has failed.
     pub(super) fn handle_part_replicated(
         &mut self,
         ctx: &mut Context,
@@ -172,9 +167,8 @@ impl Coordinator {
         pending.stage = propose(ctx, LoggedPart { file, ..*part.clone() });
     }
 
-    /// If the applied log entry `index` commits a worker's Parquet file, tells the scheduler that
-    /// the file is stored. If it were told before the entry is applied, it would order the same
-    /// rows again.
+    /// If the applied log entry `index` commits a worker's part, tells the scheduler that the part
+    /// is stored. If it were told before the entry is applied, it would order the same rows again.
     pub(super) fn finish_applied_part(&mut self, ctx: &Context, index: Index) {
         let mut parts = self.worker_parts.iter();
         let applied =

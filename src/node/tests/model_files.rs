@@ -1,5 +1,4 @@
-//! Tests the garbage collection of model files in SDFS. A *publication* protects the files of a
-//! model while a client is still uploading and registering it.
+//! Tests the garbage collection of model files in SDFS.
 
 use std::time::Duration;
 

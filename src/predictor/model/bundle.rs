@@ -1,8 +1,4 @@
-//! Loads and runs the extra models that `--also` adds to a job's main model, the *first model*.
-//! Together they are a *bundle*.
-//!
-//! A *runner* is a sandboxed subprocess that executes a model. A *view* is an image that has been
-//! resized and cropped to a model's input.
+//! Loads and runs the extra models of a bundle.
 //!
 //! The runners of a model sleep while they have no batch, so an idle model holds no cores.
 
@@ -24,7 +20,7 @@ pub(crate) struct LoadedExtra {
     pub(crate) spec: RowSpec,
 }
 
-/// Loads the job's main model and all models of `--also` from their concatenated `weights`.
+/// Loads the job's first model and all models of `--also` from their concatenated `weights`.
 pub(crate) fn load(
     loader: &mut dyn BackendLoader,
     manifest: Manifest,

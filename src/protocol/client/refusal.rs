@@ -1,8 +1,4 @@
 //! The reasons for which a node refuses a request, and their messages for users.
-//!
-//! The command `rebuild` recovers a cluster that has permanently lost its quorum. To *publish* a
-//! model is to register it in the cluster under a name. A *share* is a directory or bucket prefix
-//! that a node may read (`--share`).
 
 use serde::{Deserialize, Serialize};
 
@@ -163,8 +159,7 @@ pub enum Refusal {
          the nodes share"
     )]
     NoInputs(PatternError),
-    /// The dataset is an absolute path or an S3 address, but neither below a directory that a node
-    /// may read (`--share`) nor in SDFS.
+    /// The dataset is an absolute path or an S3 address, but neither in a share nor in SDFS.
     #[error(
         "no live node shares {0}: start the nodes that can read it with `--share {share}`, or store it \
          with `upload_data`",
@@ -262,7 +257,7 @@ pub enum Refusal {
          ends with .tar, .parquet or .csv"
     )]
     NoColumns(String),
-    /// No live member may write to this output directory.
+    /// No live member may write to this destination.
     #[error(
         "no live node may write to {0}: restart the nodes that can with `--writable {path}`, or give \
          --out a local file that ends in .parquet",
@@ -275,7 +270,7 @@ pub enum Refusal {
          choose another directory for --out"
     )]
     DestinationBusy {
-        /// The unfinished job that writes to the output directory.
+        /// The unfinished job that writes to the destination.
         job: JobId,
         /// The unfinished job's destination, which may be above or below the requested directory.
         root: String,

@@ -1,5 +1,5 @@
-//! The types of the columns that a job copies from its dataset. They mirror Arrow's types, whose
-//! own definition cannot be stored, because its layout changes between releases.
+//! The types of [kept columns](crate::kept). They mirror Arrow's types, whose own definition cannot
+//! be stored, because its layout changes between releases.
 
 use std::cell::Cell;
 use std::fmt;
@@ -14,7 +14,7 @@ const DEPTH_MAX: usize = 24;
 /// The maximum size of a serialized type, which is stored in the Raft log.
 const TYPE_BYTES_MAX: usize = 16 << 10;
 
-/// The type of a column that a job copies from its dataset. Any value may be null, at any depth.
+/// The type of a kept column. Any value may be null, at any depth.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeptType {
     /// UTF-8 text.

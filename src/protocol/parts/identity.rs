@@ -1,10 +1,4 @@
 //! How a later run recognizes the input of a row.
-//!
-//! A *run* is one of the jobs that write to the same output table (`--out DIR/`), whose Parquet
-//! files are its *parts*. A *serial* is the number that identifies a row in the table. A *member*
-//! is an image in a shard, such as a tar archive, and an *entry* is an address in a list of images.
-//! *Kept* columns and values are copied from the dataset into the rows (`--keep`). A *root* is the
-//! directory of a dataset.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,12 +22,12 @@ pub struct Identity {
     pub key: [u64; 2],
     /// The kind of input, which determines the meaning of `number` and `variant`.
     pub kind: IdentityKind,
-    /// The value from which [`Identity::serial`] computes the row's id in the table. For an image
-    /// in a shard, it is the image's position in the shard. For any other input, it is the id
-    /// itself, or [`Identity::NO_SERIAL`] until an id is assigned.
+    /// The value from which [`Identity::serial`] computes the serial. For a member, it is the
+    /// member's position in the shard. For any other input, it is the serial itself, or
+    /// [`Identity::NO_SERIAL`] until a serial is assigned.
     pub number: u64,
     /// A hash of everything that the row is made from: the image, its name, its true label and its
-    /// copied dataset values.
+    /// kept values.
     pub revision: u64,
     /// For an image file or an entry of a list, a hash of only the file's version, such as its size
     /// and modification time. While this hash is unchanged, the model need not run again.
@@ -67,7 +61,7 @@ pub enum IdentityKind {
 }
 
 impl IdentityKind {
-    /// Returns whether the input is an image in a shard.
+    /// Returns whether the input is a member of a shard.
     pub fn is_member(self) -> bool {
         matches!(self, IdentityKind::Member | IdentityKind::LastMember)
     }
@@ -83,7 +77,7 @@ impl Identity {
     /// The `revision` or `content` of an input whose version is unknown. Lookups treat it as
     /// different from every version, including itself.
     pub const UNKNOWN: u64 = 0;
-    /// The placeholder for the serial number of an input that has no row yet.
+    /// The placeholder for the serial of an input that has no row yet.
     pub const NO_SERIAL: u64 = 0;
 
     /// Identifies the input with this `name`, whose version is not known.
@@ -132,8 +126,8 @@ impl Identity {
         Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
     }
 
-    /// Records which of the table's dataset directories (roots) the input's path is relative to. An
-    /// entry of a list has an absolute address, and needs no root.
+    /// Records which of the table's roots the input's path is relative to. An entry of a list has
+    /// an absolute address, and needs no root.
     pub fn below_root(self, root_index: u64) -> Identity {
         if self.kind == IdentityKind::Entry {
             return self;
@@ -147,18 +141,17 @@ impl Identity {
         self.variant
     }
 
-    /// Returns the hash of the values that an entry of a list of images copies into its row, as
-    /// with `--keep`. The result has this meaning only for an [`IdentityKind::Entry`].
+    /// Returns the hash of the kept values of an entry. The result has this meaning only for an
+    /// [`IdentityKind::Entry`].
     pub fn kept_hash(&self) -> u64 {
         self.variant
     }
 
-    /// Returns the *serial*: the number that identifies the input's row in the table. A newer row
-    /// with the same serial replaces that row.
+    /// Returns the serial of the input's row.
     ///
-    /// The serial of an image in a shard is a hash of the shard and its revision, plus the image's
-    /// position. So a single range describes all images of the shard. That range lies above all
-    /// results of [`Identity::new_serial`].
+    /// The serial of a member is a hash of the shard and its revision, plus the member's position.
+    /// So a single range describes all members of the shard. That range lies above all results of
+    /// [`Identity::new_serial`].
     pub fn serial(&self) -> u64 {
         if !self.kind.is_member() && self.kind != IdentityKind::Shard {
             return self.number;
@@ -169,20 +162,19 @@ impl Identity {
         first.saturating_add(self.number)
     }
 
-    /// Returns whether [`Identity::with_serial`] has yet to assign the serial number that
-    /// identifies the input's row in the output table. This is never true for an image in a shard,
-    /// whose serial number is computed from the shard and the image's position.
+    /// Returns whether [`Identity::with_serial`] has yet to assign the serial. This is never true
+    /// for a member, whose serial is computed from its shard and its position.
     pub fn lacks_serial(&self) -> bool {
         !self.kind.is_member() && self.number == Identity::NO_SERIAL
     }
 
-    /// Sets the serial number of an input that is not a member of a shard.
+    /// Sets the serial of an input that is not a member of a shard.
     pub fn with_serial(self, serial: u64) -> Identity {
         Identity { number: serial, ..self }
     }
 
-    /// Returns an unused row id (serial number) for the input with this index. `first_epoch`
-    /// identifies the job: it is the number of the job's first lock (lease) on the output table.
+    /// Returns an unused serial for the input with this index. `first_epoch`, the epoch of the
+    /// run's first table lease, identifies the run.
     pub fn new_serial(first_epoch: u32, index: u32) -> u64 {
         u64::from(first_epoch) << u32::BITS | u64::from(index)
     }

@@ -3,9 +3,10 @@
 //!
 //! 1. At submission, the client records a [`Landmark`].
 //! 2. Whenever the job needs a writer, the coordinator has the nodes *inspect* the destination.
-//!    Each node looks for the landmark, or for the job's own lease if there is one by now.
-//! 3. A lease may have been copied, and a client may have recorded nothing. So unless the client's
-//!    marker decides, each node also writes a marker, and reports the markers that it sees.
+//!    Each node looks for the landmark, or for the job's own table lease if there is one by now.
+//! 3. A table lease may have been copied, and a client may have recorded nothing. So unless the
+//!    client's marker decides, each node also writes a marker, and reports the markers that it
+//!    sees.
 //!
 //! A *marker* is an empty, hidden file in the destination. If the destination does not exist yet,
 //! the marker is in its nearest ancestor, because only the writer may create directories.
@@ -25,23 +26,23 @@ pub enum Landmark {
         /// The destination, or its nearest ancestor that exists.
         directory: String,
     },
-    /// The client may only read, and this was the table's newest lease.
+    /// The client may only read, and this was the newest table lease.
     TableLease(TableLeaseStamp),
 }
 
-/// Identifies one state of a table's lease.
+/// Identifies one state of a table lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableLeaseStamp {
-    /// The [`RunId`] of the lease's job, as the lease file spells it.
+    /// The [`RunId`] of the table lease's job, as the lease file spells it.
     pub run: String,
-    /// The number in the name of the lease file.
+    /// The epoch in the name of the lease file.
     pub epoch: u32,
-    /// How often the job has renewed its lease.
+    /// How often the job has renewed its table lease.
     pub renewals: u64,
 }
 
 impl TableLeaseStamp {
-    /// Returns a key by which the later states of a run's lease sort last.
+    /// Returns a key by which the later states of a run's table lease sort last.
     pub fn recency(&self) -> (u32, u64) {
         (self.epoch, self.renewals)
     }
@@ -92,7 +93,7 @@ pub struct InspectionRequest {
     pub run: RunId,
     /// What the client has seen.
     pub landmark: Option<Landmark>,
-    /// The epoch of the job's first lease, once the log has recorded that the table is open.
+    /// The epoch of the job's first table lease, once the log has recorded that the table is open.
     pub first_epoch: Option<u32>,
     /// The marker that the node must write, if any.
     pub marker: Option<MarkerId>,
@@ -117,7 +118,7 @@ pub struct InspectionReply {
 pub struct Observation {
     /// Whether this is the destination that the user means.
     pub sight: Sight,
-    /// The newest lease, if the node has had a reason to read it.
+    /// The newest table lease, if the node has had a reason to read it.
     pub lease: Option<TableLeaseStamp>,
     /// The markers of the run, if the node was told to write a marker too.
     pub markers: BTreeSet<MarkerId>,
@@ -128,7 +129,7 @@ pub struct Observation {
 /// How a node's view of a destination compares with the client's view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sight {
-    /// The node sees the landmark, or the job's own lease.
+    /// The node sees the landmark, or the job's own table lease.
     Same,
     /// There is nothing to compare: the client has recorded nothing, or lacks the node's whole
     /// writable directory.
@@ -136,7 +137,7 @@ pub enum Sight {
     Unknown,
     /// The node sees another directory, or its cache is behind.
     Different,
-    /// The job's lease is gone, and a later run has a lease there.
+    /// The job's table lease is gone, and a later run has a lease there.
     Superseded,
 }
 

@@ -1,9 +1,4 @@
 //! The names of the files in a destination. Arrow readers ignore those that begin with `_`.
-//!
-//! A *destination* is the directory or bucket prefix of a job's output table (`--out DIR/`). A
-//! *part* is one Parquet file of the table. Each job that writes to the table is a *run*. The
-//! *writer* is the node that manages the table for the job. The writer holds a *lease*, a lock file
-//! whose number (*epoch*) rises with each acquisition.
 
 use std::fmt;
 
@@ -16,19 +11,18 @@ use crate::types::{BlobId, Term};
 /// that dlc has not written, so that no counter overflows.
 const NUMBER_MAX: u32 = 1 << 30;
 
-/// A hash of the settings of a table's first run, which is in the name of each of its Parquet
-/// files.
+/// A hash of the settings of a table's first run, which is in the name of each of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SettingsTag(pub u64);
 
 /// The file name of a part. A name never gets other content, and older parts sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartName {
-    /// The number of the job's first lease (the table's lock file), or of the current lease if the
-    /// writer has made the Parquet file while closing the table.
+    /// The epoch of the run's first table lease, or the current epoch if the writer has made the
+    /// part while closing the table.
     pub epoch: u32,
-    /// The number of the Parquet part. The parts that the log has committed come first, and then
-    /// the parts that the table writer makes itself.
+    /// The number of the part. The parts that the log has committed come first, and then the parts
+    /// that the writer makes itself.
     pub sequence: u32,
     /// The hash of the settings of the table's first run.
     pub tag: SettingsTag,
@@ -40,7 +34,8 @@ pub struct PartName {
 /// Tells apart the files that a part has had. Only the highest version belongs to the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartVersion {
-    /// The lease under which the part was rewritten, so that no two writers choose the same name.
+    /// The table lease under which the part was rewritten, so that no two writers choose the same
+    /// name.
     pub epoch: u32,
     /// How often the part has been rewritten.
     pub count: u32,
@@ -52,13 +47,13 @@ impl PartName {
         PartName { version: None, ..self }
     }
 
-    /// Returns the name that the part gets if it is rewritten under the lease `epoch`.
+    /// Returns the name that the part gets if it is rewritten in `epoch`.
     pub fn next_version(self, epoch: u32) -> PartName {
         let count = self.version.map_or(0, |version| version.count) + 1;
         PartName { version: Some(PartVersion { epoch, count }), ..self }
     }
 
-    /// Returns the lease with the highest number in the name.
+    /// Returns the table lease with the highest number in the name.
     pub fn latest_epoch(self) -> u32 {
         self.version.map_or(self.epoch, |version| version.epoch.max(self.epoch))
     }
@@ -81,35 +76,33 @@ fn number(text: &str) -> Option<u32> {
     text.parse().ok().filter(|number| *number < NUMBER_MAX)
 }
 
-/// A file that a job makes in its output directory.
+/// A file that a job makes in its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DestinationFile {
-    /// A Parquet file of the table.
+    /// A part of the table.
     Part(PartName),
     /// `_manifest.json`, which describes the table.
     Manifest,
-    /// The table's lock file with this number. Only the highest number counts, and its file is
-    /// never deleted.
+    /// The table lease with this epoch. Only the highest epoch counts, and its file is never
+    /// deleted.
     TableLease(u32),
-    /// A temporary file, which the table writer renames to create or replace another file
-    /// atomically.
+    /// A staged file, which the writer renames to create or replace another file atomically.
     Staged {
-        /// The number of the table writer's lease.
+        /// The writer's epoch.
         epoch: u32,
-        /// The number of the file among the files staged under this lease.
+        /// The number of the file among the files staged under this table lease.
         sequence: u32,
     },
-    /// A Parquet file that a worker has written, and that the table writer has not renamed yet.
+    /// A part that a worker has written, and that the writer has not renamed yet.
     StagedPart {
-        /// The number of the table writer's lease when the Parquet file was written.
+        /// The writer's epoch when the part was written.
         epoch: u32,
         /// The id of the coordinator's request to write the file.
         id: BlobId,
     },
-    /// Rows that are set aside until their job ends. Their images are unchanged or unreadable, so
-    /// an earlier job's results may be reused for them.
+    /// Deferred rows, which wait here until their run ends.
     Deferred {
-        /// The number of the job's first lease (the table's lock file).
+        /// The run's first epoch.
         epoch: u32,
         /// The [`PartName::sequence`] with which the log has committed the rows.
         sequence: u32,
@@ -118,11 +111,11 @@ pub enum DestinationFile {
     Damaged(PartName),
     /// Results that have left the table. They are in the subdirectory `_removed/`.
     Removed {
-        /// The number of the lease (the table's lock file) with which the removing run began.
+        /// The first epoch of the run that has removed the results.
         epoch: u32,
         /// The number of the file among the run's files in `_removed/`.
         sequence: u32,
-        /// The run's id, which keeps the name unique even if someone has deleted the leases.
+        /// The run's id, which keeps the name unique even if someone has deleted the table leases.
         run: RunId,
     },
     /// An empty file by which machines find out whether they see the same directory. It is hidden,
@@ -136,7 +129,7 @@ pub enum DestinationFile {
 }
 
 impl DestinationFile {
-    /// The name prefix of the table's lock files (leases).
+    /// The name prefix of the files of table leases.
     pub const TABLE_LEASE_PREFIX: &str = "_lease-";
     /// The name prefix of [`DestinationFile::Marker`].
     pub const MARKER_PREFIX: &str = ".dlc-marker-";
@@ -145,8 +138,7 @@ impl DestinationFile {
     /// The subdirectory of [`DestinationFile::Damaged`].
     pub const DAMAGED_DIRECTORY: &str = "_damaged";
 
-    /// Parses a path below an output directory. Returns `None` if dlc never writes a file with this
-    /// name.
+    /// Parses a path below a destination. Returns `None` if dlc never writes a file with this name.
     pub fn parse(name: &str) -> Option<DestinationFile> {
         if !name.starts_with('_') && !name.starts_with("part-") {
             return None;
@@ -181,7 +173,7 @@ impl DestinationFile {
         if file.to_string() == name { Some(file) } else { None }
     }
 
-    /// Returns whether an output directory whose Parquet parts have `tag` can contain this file.
+    /// Returns whether a destination whose parts have `tag` can contain this file.
     pub fn belongs_to(self, tag: SettingsTag) -> bool {
         !matches!(self, DestinationFile::Part(name) if name.tag != tag)
     }

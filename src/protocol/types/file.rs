@@ -187,8 +187,8 @@ impl fmt::Debug for FileName {
     }
 }
 
-/// Identifies a blob (the content of one file version) and all its replicas. Unique within a
-/// cluster, because it combines the term of the issuing leader with that leader's counter.
+/// Identifies a blob and all its replicas. Unique within a cluster, because it combines the term of
+/// the issuing leader with that leader's counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobId {
     /// The term of the leader that issued the id.
@@ -209,7 +209,7 @@ impl fmt::Debug for BlobId {
     }
 }
 
-/// Describes the immutable content of one file version.
+/// Describes a blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
     /// The id that the coordinator assigned to the upload.

@@ -1,4 +1,4 @@
-//! A seeded random number generator, so that every run of a state machine can be replayed.
+//! A seeded random number generator, so that every execution of a state machine can be replayed.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng};
 
 /// A deterministic random number generator. ChaCha8 yields the same sequence on every platform, so
-/// a seed reproduces a run.
+/// a seed reproduces an execution.
 #[derive(Clone, Debug)]
 pub struct Rng(ChaCha8Rng);
 

@@ -2,8 +2,6 @@
 //!
 //! `PYTHONPATH` may name the home directory, or a project with the cluster key and a `.env` file.
 //! Landlock has no rule that denies, so such a directory is replaced by its harmless entries.
-//!
-//! The *exporter* is the Python program that converts an untrusted model to ONNX.
 
 use std::fs::DirEntry;
 use std::path::{Path, PathBuf};

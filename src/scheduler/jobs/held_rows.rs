@@ -6,7 +6,7 @@ use std::time::Duration;
 use dlc_protocol::input_set::InputSet;
 use serde::{Deserialize, Serialize};
 
-/// The rows of one job that one worker has computed, and that are in no Parquet file yet.
+/// The rows of one job that one worker holds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HeldRows {
     /// The inputs of the rows.
@@ -16,7 +16,7 @@ pub struct HeldRows {
     /// An estimate of the size of the rows.
     pub(crate) bytes: u64,
     /// The [uptime](super::Jobs::uptime) since which the rows have waited: when the log recorded
-    /// the first of them, or the worker's latest Parquet file if that came later.
+    /// the first of them, or the worker's latest part if that came later.
     pub(crate) since: Duration,
 }
 

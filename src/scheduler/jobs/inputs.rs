@@ -1,5 +1,5 @@
-//! Where the inputs of a job come from: a list of SDFS files, or the listing of a *shared*
-//! directory or bucket prefix, which nodes read in place (`--share`).
+//! Where the inputs of a job come from: a list of SDFS files, or the listing of a root that nodes
+//! read in place.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 pub enum Inputs {
     /// Files in SDFS. Jobs over the same files share one list, so snapshots store it separately.
     Stored(#[serde(skip)] Arc<StoredInputs>),
-    /// The files below a directory or bucket prefix that the nodes read in place.
+    /// The files below a root, which the nodes read in place.
     Listed(Listing),
 }
 
@@ -79,8 +79,8 @@ impl StoredInputs {
         self.truths.get(index)?.as_deref()
     }
 
-    /// Returns the serial (row id in the output table) of the row that an earlier run has left for
-    /// `input`, if there is such a row.
+    /// Returns the serial of the row that an earlier run has left for `input`, if there is such a
+    /// row.
     pub(crate) fn earlier_serial(&self, input: u32) -> Option<u64> {
         let position = self.replaced.partition_point(|rows| rows.inputs.end <= input);
         let rows = self.replaced.get(position)?;

@@ -1,8 +1,7 @@
 //! The replicated state of one job. The module `rows` implements the life cycle of the job's rows.
 //!
-//! A new row is *logged*, which means that the Raft log carries it, or *held* in its worker's
-//! memory. It is *sealed* once it is in a committed *part*, a Parquet file. With `--out DIR/`, one
-//! node, the *writer*, then moves the parts into the output table.
+//! A new row is logged or [held](dlc_protocol::held), and is sealed once its part is committed.
+//! With `--out DIR/`, the writer then moves the parts into the table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -45,7 +44,7 @@ pub struct Job {
     pub submitted: WallTime,
     /// When the result file was committed.
     pub completed: Option<WallTime>,
-    /// How the rows in committed Parquet files compare with the ground truth.
+    /// How the sealed rows compare with the ground truth.
     pub(crate) accuracy: Accuracy,
     /// The inputs so far whose rows have caused a warning, counted by cause.
     pub(crate) warnings: Tally,
@@ -61,19 +60,18 @@ pub struct Job {
     pub total: u64,
     /// The inputs that have a row. Empty once the job has ended.
     pub(crate) done: InputSet,
-    /// The inputs whose rows are in a committed Parquet file. Empty once the job has ended.
+    /// The inputs whose rows are sealed. Empty once the job has ended.
     pub(super) sealed: InputSet,
-    /// The committed Parquet files of rows, until they are moved into the job's output table. Empty
-    /// once the job has ended.
+    /// The committed parts, until they are moved into the job's table. Empty once the job has
+    /// ended.
     pub parts: BTreeMap<BlobId, LoggedPart>,
     /// The progress of writing the job's table (`--out DIR/`), if the job has a table.
     pub writing: Option<Writing>,
     /// The number of times that lost rows were dropped, to be computed again.
     pub(crate) drop_count: u32,
-    /// Recently read inputs, the newest first. They are read again as canaries,
-    /// to tell an outage from a bad file. Empty once the job has ended.
+    /// The canaries, the newest first. Empty once the job has ended.
     pub(crate) canaries: VecDeque<Canary>,
-    /// The rows that are in the log but not in a Parquet file yet, by input index.
+    /// The logged rows that are not sealed yet, by input index.
     pub(crate) rows: BTreeMap<u32, Outcome>,
     /// The dictionary of common prefixes with which the job's rows are compressed in the Raft log.
     pub(crate) prefixes: Prefixes,
@@ -84,8 +82,8 @@ pub struct Job {
     pub row_count: u64,
     /// Number of error rows.
     pub(crate) errors: u64,
-    /// The error rows, counted by cause, of the Parquet files that have left `parts` for the output
-    /// table. Each file that is still in `parts` has its own counts.
+    /// The error rows, counted by cause, of the parts that have left `parts` for the table. Each
+    /// part that is still in `parts` has its own counts.
     pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
     submitted_uptime: Duration,
@@ -105,7 +103,7 @@ pub struct Job {
     /// The paths that the upload of the job's dataset has skipped. Unlike `inputs`, this field is
     /// kept after the job ends.
     skipped_by_upload: Skipped,
-    /// The rows that each worker has in memory and has not written yet. No entry is empty.
+    /// The rows that each worker holds. No entry is empty.
     pub held: BTreeMap<NodeId, HeldRows>,
     /// The cluster's uptime when this job or another job last began or resumed. The window of
     /// [`Job::recent_rate`] begins no earlier.
@@ -127,8 +125,7 @@ impl Job {
         self.done.get(&input).map_or(input, |done| done.end)
     }
 
-    /// Returns the first input from `from` on whose row is in the Raft log and in no Parquet file
-    /// yet.
+    /// Returns the first input from `from` on whose row is logged, and not sealed yet.
     pub(crate) fn first_logged_row(&self, from: u32) -> Option<u32> {
         self.rows.range(from..).next().map(|(input, _)| *input)
     }
@@ -145,13 +142,12 @@ impl Job {
     }
 
     /// Returns whether the job accepts no more rows, has stored all its rows, and has closed any
-    /// output table.
+    /// table.
     pub fn may_end(&self) -> bool {
         self.is_final() && !self.has_unsealed_rows() && !self.is_writing()
     }
 
-    /// Returns whether some rows are only in the Raft log or in a worker's memory, and in no
-    /// Parquet file yet.
+    /// Returns whether some rows are logged or held, and not sealed yet.
     pub fn has_unsealed_rows(&self) -> bool {
         !self.rows.is_empty() || !self.held.is_empty()
     }
@@ -166,8 +162,7 @@ impl Job {
         self.writing.is_none() && self.spec.output.has_small_rows() && !lacks_names
     }
 
-    /// Returns how a Parquet file of the job is encoded now. The types of the columns that are
-    /// copied from the dataset may still widen.
+    /// Returns how a part of the job is encoded now. The types of the kept columns may still widen.
     pub fn part_format(&self) -> PartFormat {
         let listing = self.inputs.listing();
         let table = self.spec.parts().map(|parts| TableFormat {

@@ -1,10 +1,5 @@
-//! The replicated state of listing a directory or bucket prefix: its cursors, and its unfinished
+//! The replicated state of listing a root: its cursors, and its unfinished
 //! [splits](dlc_protocol::splits).
-//!
-//! A *cursor* is the position at which the listing of the root directory, or of a shard such as a
-//! tar archive, continues. A *split* is a range of inputs that were found together. If their names
-//! are stored in SDFS, the split is a *page*. *Kept* columns are copied from the dataset to the
-//! output.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,13 +21,11 @@ use super::estimate::InputEstimate;
 /// The progress of listing a shared directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// The root directory, the selection of files below it, and the sample files (witnesses) by
-    /// which nodes recognize the directory.
+    /// The root, the selection of files below it, and its witnesses.
     pub source: Source,
     /// The number of files that the dataset's table of true labels names.
     pub(crate) labelled_files: u64,
-    /// The listed ranges of inputs whose rows are not all in the output table yet, by their first
-    /// inputs.
+    /// The listed splits whose rows are not all in the table yet, by their first inputs.
     pub splits: BTreeMap<u32, Split>,
     /// Where the root and each shard continue. The listing is complete when no cursor is left.
     pub(crate) cursors: BTreeMap<CursorId, Cursor>,
@@ -40,10 +33,9 @@ pub struct Listing {
     pub(crate) shard_count: u32,
     /// The listed entries that were skipped, because they are not inputs.
     pub skipped: Skipped,
-    /// The number of the listing's pages so far, including the pages without inputs.
+    /// The number of pages so far, including the pages without inputs.
     pub page_count: u64,
-    /// The serial numbers of the rows that earlier jobs wrote to the same output table, and whose
-    /// inputs this listing has found again.
+    /// The serials of the earlier rows that the inputs of this listing have claimed.
     pub claimed: RangeSet<u64>,
     #[serde(deserialize_with = "since::<4, _, _>")]
     estimate: InputEstimate,
@@ -54,7 +46,7 @@ pub struct Listing {
 pub struct Split {
     /// The indexes of the inputs. There is at least one.
     pub inputs: Range<u32>,
-    /// The SDFS file that lists the inputs. A range of a shard has none.
+    /// The page that lists the inputs. A section has none.
     pub page: Option<BlobId>,
     /// The digest of the file that lists the inputs, or of the inputs in the shard.
     pub(crate) digest: Digest,
@@ -115,7 +107,7 @@ impl Listing {
         splits
     }
 
-    /// Returns the listed range of inputs (split) that has `input`.
+    /// Returns the split that has `input`.
     ///
     /// # Panics
     /// If the split is forgotten, because all its rows are final.
@@ -147,9 +139,9 @@ impl Listing {
             || self.shards().next().is_none_or(|(first, _)| first == id)
     }
 
-    /// Returns whether the range of inputs `split` begins at the listing's current cursor and, if
-    /// it has a page number, whether that number is the next in sequence. This rejects splits after
-    /// the job has reached its `--limit`, which removes all cursors.
+    /// Returns whether `split` begins at the listing's current cursor and, if it has a page number,
+    /// whether that number is the next in sequence. This rejects splits after the job has reached
+    /// its `--limit`, which removes all cursors.
     pub(super) fn is_continued_by(&self, split: &LoggedSplit) -> bool {
         let is_in_order = match split.content {
             SplitContent::Page { number, .. } => number == self.page_count,
@@ -173,15 +165,15 @@ impl Listing {
         };
         if !inputs.is_empty() {
             let mut cursor = split.cursor.clone();
-            // A range of a shard is logged only after the shard has passed, so a node that takes
-            // over need not verify the shard again. A page may be the error row of a failed check.
+            // A section is logged only after the shard has passed, so a node that takes over need
+            // not verify the shard again. A page may be the error row of a failed check.
             cursor.needs_verification &= page.is_some();
             self.splits.insert(inputs.start, Split { inputs, page, digest, id: split.id, cursor });
         }
     }
 
-    /// Advances the cursor of a directory or shard past a newly listed range of inputs (a split).
-    /// Also records what else was found in that range, such as shards and skipped files.
+    /// Advances the cursor of a root or shard past a new split. Also records what else the split
+    /// has found, such as shards and skipped files.
     fn advance(&mut self, LoggedSplit { id, cursor, findings, .. }: &LoggedSplit) {
         self.cursors.remove(id);
         if let Some(next) = &findings.next {

@@ -1,8 +1,5 @@
 //! The rows of a job in the replicated state, from a finished task to a part.
 //!
-//! A *part* is a Parquet file of rows. A *page* is an SDFS file that lists the names of consecutive
-//! inputs. The *writer* is the node that manages the job's output table.
-//!
 //! | a row is | its values are | it is lost with |
 //! |---|---|---|
 //! | logged | in the memory of every member | its page, which has its name |
@@ -24,8 +21,7 @@ use dlc_protocol::types::{BlobId, NodeId};
 use super::{CANARIES_MAX, HeldRows, Job};
 
 impl Job {
-    /// Records the rows and statistics of `task`, and its canaries: readable inputs that are read
-    /// again later to tell an outage from a bad file. Returns how many rows are new.
+    /// Records the rows, statistics and canaries of `task`. Returns how many rows are new.
     pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         // Tasks still finish after a cancellation. Their rows would change a result that is already
         // being sealed.
@@ -79,8 +75,7 @@ impl Job {
         new.count() as u64
     }
 
-    /// Records that the rows of the Parquet file `part` are stored. Returns `false` if the job
-    /// refuses the part.
+    /// Seals the rows of `part`. Returns `false` if the job refuses the part.
     pub(super) fn commit_part(&mut self, part: &LoggedPart, uptime: Duration) -> bool {
         // The rows are new if the leader has made them without a task, or if they were dropped
         // while the part was on its way.

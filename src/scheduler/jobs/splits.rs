@@ -1,10 +1,6 @@
 //! The life of a [split](dlc_protocol::splits) in the replicated state. The log adds a split when a
 //! node has listed it, and forgets the split when its rows are in the job's table.
 //!
-//! A *split* is a range of consecutive inputs: a range of a shard, a batch of SDFS files, or a
-//! *page* of a listing, whose file names are stored in SDFS. A *part* is a Parquet file of rows,
-//! and a row is *sealed* once its part is committed.
-//!
 //! A job without a table keeps its splits until it ends, because its parts in SDFS can be lost.
 
 use std::ops::Range;
@@ -18,8 +14,8 @@ use super::inputs::Inputs;
 use super::job::Job;
 
 impl Job {
-    /// Returns the indexes of the split (batch of consecutive inputs) that contains `input`. Its
-    /// row must not be in the output table yet, because finished splits are forgotten.
+    /// Returns the indexes of the split that contains `input`. Its row must not be in the table
+    /// yet, because finished splits are forgotten.
     pub(crate) fn split_of(&self, input: u32) -> Range<u32> {
         if let Some(listing) = self.inputs.listing() {
             return listing.split_of(input).inputs.clone();
@@ -28,8 +24,8 @@ impl Job {
         first..first.saturating_add(PAGE_INPUTS_MAX as u32).min(self.total as u32)
     }
 
-    /// Iterates over the pages of the listing and the batches of SDFS files that the leader still
-    /// needs, in order. The inputs `in_shards` have no pages, and are skipped all at once.
+    /// Iterates over the pages and the batches of SDFS files that the leader still needs, in order.
+    /// The inputs `in_shards` have no pages, and are skipped all at once.
     pub(crate) fn open_pages(&self, in_shards: &InputSet) -> impl Iterator<Item = Range<u32>> {
         let next_page = move |mut from| loop {
             let split = self.next_open_split(from)?;
@@ -41,9 +37,8 @@ impl Job {
         std::iter::successors(next_page(0), move |page| next_page(page.end))
     }
 
-    /// Returns the first split (range of inputs) from input `from` on that has an input without a
-    /// row. A split with a row that is only in the Raft log counts too, because that row gets its
-    /// file name from the split.
+    /// Returns the first split from input `from` on that has an input without a row. A split with
+    /// an unsealed logged row counts too, because that row gets its file name from the split.
     fn next_open_split(&self, from: u32) -> Option<Range<u32>> {
         let logged = self.first_logged_row(from).unwrap_or(u32::MAX);
         let needed = self.next_without_row(from).min(logged);
@@ -70,7 +65,7 @@ impl Job {
         };
         listing.add(split, self.total as u32..end);
         self.total = total;
-        // Each split may widen the types of the columns that are copied from the dataset.
+        // Each split may widen the types of the kept columns.
         self.spec.output.kept.clone_from(&listing.source.selection.kept);
         // The job has reached its `--limit`, so the listing ends here.
         if listing.source.selection.room_after(total) == 0 {
@@ -88,8 +83,8 @@ impl Job {
         true
     }
 
-    /// Forgets the ranges of inputs that are finished, now that the rows of the `written` inputs
-    /// are in the job's table. Returns the SDFS files that listed those ranges.
+    /// Forgets the splits that are finished, now that the rows of the `written` inputs are in the
+    /// job's table. Returns the pages of those splits.
     pub(super) fn forget_splits(&mut self, written: &InputSet) -> Vec<BlobId> {
         let Inputs::Listed(listing) = &mut self.inputs else { return Vec::new() };
         // A part can be lost until it is in the table.

@@ -1,8 +1,7 @@
 //! The replicated state of a job that writes a table. See [`dlc_protocol::parts`].
 //!
-//! The table is a directory, the *destination*, of Parquet files called *parts*. One node, the
-//! *writer*, opens the table, moves the workers' parts into it, and closes it. It takes a *lease*
-//! on the table to keep other jobs out, and each lease has a higher number, its *epoch*.
+//! The writer opens the table, moves the workers' parts into it, and closes
+//! it. Its table lease keeps other jobs out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,21 +16,20 @@ use serde::{Deserialize, Serialize};
 use super::{Inputs, Job, StoredInputs};
 
 /// Backpressure limit: a job gets no tasks while this many bytes wait to be copied from SDFS to its
-/// output table.
+/// table.
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 20;
-/// Backpressure limit: a job gets no tasks while Parquet files have waited this long to be moved
-/// into its output table.
+/// Backpressure limit: a job gets no tasks while parts have waited this long to be moved into its
+/// table.
 const UNWRITTEN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The replicated state of writing a job's table: which node is the writer, and its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writing {
-    /// The node that was last assigned to manage the output table.
+    /// The node that was last assigned as the writer.
     pub writer: Option<NodeId>,
     /// The number of writer assignments so far, which fences off the events of replaced writers.
     pub generation: u32,
-    /// The fencing number (epoch) of the job's first lease on its output table. `None` until the
-    /// table is opened.
+    /// The epoch of the job's first table lease. `None` until the table is opened.
     pub first_epoch: Option<u32>,
     /// Whether the table is closed, so that the job writes nothing more.
     pub is_closed: bool,
@@ -39,12 +37,12 @@ pub struct Writing {
     pub(crate) table: Option<PartsSummary>,
     /// The number of inputs so far that are not computed, because the table has their rows already.
     pub unchanged: u64,
-    /// The cluster's uptime when the writer last moved Parquet files into the table, or last had
-    /// none to move.
+    /// The cluster's uptime when the writer last moved parts into the table, or last had none to
+    /// move.
     caught_up: Duration,
-    /// The index of the job's dataset directory among the directories that the table has rows from.
+    /// The index of the job's root among the table's roots.
     pub(crate) root_index: u64,
-    /// The number of the job's Parquet files that were ever committed.
+    /// The number of the job's parts that were ever committed.
     part_count: u32,
     /// For each of [`Job::parts`], the number in the name that it gets in the table. The log fixes
     /// that name, so that a new writer can see what its predecessor has renamed.
@@ -68,20 +66,19 @@ impl Job {
         self.writing.as_ref().is_some_and(|writing| !writing.is_closed)
     }
 
-    /// Returns the values from which the job's rows get their keys and ids in the output table,
-    /// once its table is open.
+    /// Returns the values from which the job's rows get their identities, once its table is open.
     pub(crate) fn table_run(&self) -> Option<TableRun> {
         let writing = self.writing.as_ref()?;
         Some(TableRun { first_epoch: writing.first_epoch?, root_index: Some(writing.root_index) })
     }
 
-    /// Returns whether the job waits for its output table to be opened.
+    /// Returns whether the job waits for its table to be opened.
     pub(crate) fn awaits_destination(&self) -> bool {
         self.writing.as_ref().is_some_and(|writing| writing.first_epoch.is_none())
     }
 
-    /// Returns whether the job must wait for its output table to be opened or to catch up, before
-    /// it computes more rows.
+    /// Returns whether the job must wait for its table to be opened or to catch up, before it
+    /// computes more rows.
     pub(crate) fn is_ahead_of_writer(&self) -> bool {
         let Some(writing) = &self.writing else { return false };
         let stored = self.parts.values().filter(|part| part.kind.is_in_sdfs());
@@ -94,8 +91,7 @@ impl Job {
         self.awaits_destination() || is_behind
     }
 
-    /// Returns whether some Parquet files wait in the output directory to be renamed into the
-    /// table.
+    /// Returns whether some staged parts wait to be renamed into the table.
     pub(crate) fn has_staged_parts(&self) -> bool {
         self.parts.values().any(|part| !part.kind.is_in_sdfs())
     }
@@ -110,8 +106,8 @@ impl Job {
         Some(PartsProgress { writer, is_open: first_epoch.is_some(), unchanged, table })
     }
 
-    /// Applies an `event` of the node that manages the output table, unless `generation` shows that
-    /// the node was replaced. Returns whether the job has changed.
+    /// Applies an `event` of the writer, unless `generation` shows that the writer was replaced.
+    /// Returns whether the job has changed.
     pub(super) fn apply_writer_event(
         &mut self,
         generation: u32,
@@ -162,7 +158,7 @@ impl Job {
                 }
                 self.drop_unwritten_rows();
                 // The job fails if its dataset is empty or entirely unreadable, even though the
-                // table may still have the results of earlier jobs.
+                // table may still have the results of earlier runs.
                 if !self.cancelled {
                     self.failure = table.as_ref().and_then(PartsSummary::failure);
                     self.cancelled = self.failure.is_some();

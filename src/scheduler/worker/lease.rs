@@ -1,8 +1,7 @@
 //! The inputs of one job that this node owns. See [`dlc_protocol::leases`].
 //!
-//! These inputs are the node's *lease*. The leader changes it with *updates*, and takes each of the
-//! node's tasks from it, so the node can download and decode ahead. The *driver* is the code that
-//! performs the I/O for this state machine.
+//! The leader changes the node's lease with updates, and takes each of the
+//! node's tasks from it, so the node can download and decode ahead.
 
 use crate::worker::downloads::Downloads;
 use crate::worker::shard_reader::ShardReader;

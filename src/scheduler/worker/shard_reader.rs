@@ -1,9 +1,9 @@
 //! Reads ranges of one job's shards, several at a time, and keeps what it finds until the node gets
 //! the lease. See [`dlc_protocol::splits`].
 //!
-//! A *shard* is a file with many inputs, such as a tar archive. The leader's *order* names the
-//! ranges to read. A reply has a *page*, which lists each input of the range, or only a *summary*
-//! with their count and digest. The leader then *leases* those inputs to this node to compute.
+//! The leader's order names the ranges to read. A reply has a page, which lists each input of the
+//! range, or only a *summary* with their count and digest. The leader then leases those inputs to
+//! this node.
 
 use crate::shard_reads::{RUN_BYTES, WINDOW_MAX};
 
@@ -26,8 +26,8 @@ const FINISHED_BYTES_MAX: usize = 256 << 20;
 /// The reply about a finished read waits this long for the node's other reads, so that they share a
 /// log entry.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(250);
-/// If the leader still asks for a range of a shard this long after the node has replied, the reply
-/// counts as lost, and is sent again.
+/// If the leader still asks for a section this long after the node has replied, the reply counts as
+/// lost, and is sent again.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 #[derive(Clone, Debug)]
@@ -186,7 +186,7 @@ fn summarize(read: &ShardRead, page: &ListedPage) -> Option<RangeSummary> {
     }
     for file in &page.files {
         // An entry of a list or a damaged shard may have rows from an earlier run, which only the
-        // node that manages the output table can look up.
+        // writer can look up.
         let is_entry = matches!(file.locator, Ok(Locator::Address(_)));
         if is_entry || file.identity.is_some_and(|identity| identity.kind == IdentityKind::Unread) {
             return None;

@@ -1,8 +1,5 @@
 //! Turns the result of a task into rows that the node holds, and into a report for the leader.
 //!
-//! The node *holds* rows in memory until it writes them as Parquet. A task may also have a
-//! *canary*: an input that the job has read before, which is read again to test the source.
-//!
 //! The report names the computed inputs as ranges, so its size does not depend on the size of the
 //! task. It has values only for the rows that go into the log, and descriptions only for failures.
 
@@ -57,8 +54,7 @@ impl AcceptedTask {
         }
     }
 
-    /// Returns the report on `result`, and moves the rows into `store` if the node must keep them
-    /// in memory for a Parquet file.
+    /// Returns the report on `result`, and moves the rows into `store` if the node must hold them.
     pub(super) fn report(&self, mut result: TaskResult, store: &mut RowStore) -> TaskReport {
         let reads = self.read_outcomes(&result);
         // Drop the canary's result, so that it does not count toward the size limit below.
@@ -146,9 +142,8 @@ impl AcceptedTask {
         failures
     }
 
-    /// Returns the last `computed` inputs as candidates for canaries, which
-    /// later tasks read again to test the source. URLs are left out, because reading one URL says
-    /// nothing about the others.
+    /// Returns the last `computed` inputs as candidates for canaries. URLs are left out, because
+    /// reading one URL says nothing about the others.
     fn canaries(&self, computed: &InputSet) -> Vec<Canary> {
         let inputs = computed.indexes().rev().map(|index| &self.inputs[&index].input);
         let mut canaries = Vec::new();

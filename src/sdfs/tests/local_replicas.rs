@@ -1,8 +1,6 @@
 //! Tests of which replicas a node keeps, fetches, reports and deletes.
 //!
-//! A replica is *listed* if the catalog records it, and otherwise an *orphan*. The leader
-//! *releases* an orphan by allowing its deletion. The number in a release identifies the request
-//! that it answers.
+//! The number in a release identifies the request that it answers.
 
 use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
 use dlc_protocol::types::BlobId;

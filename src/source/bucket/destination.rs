@@ -1,6 +1,5 @@
-//! The [`Storage`] of a job's output table, its *destination*, below a prefix in a bucket. S3 has
-//! no rename, so a file is copied on the server and then deleted. Like a rename, the copy fails if
-//! its source is gone.
+//! The [`Storage`] of a destination below a prefix in a bucket. S3 has no rename, so a file is
+//! copied on the server and then deleted. Like a rename, the copy fails if its source is gone.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -28,8 +27,8 @@ impl BucketDestination {
         self.0.key(&file.to_string())
     }
 
-    /// Converts a listed object to a file of the output table. Returns `None` for the empty object
-    /// that stands for the prefix itself.
+    /// Converts a listed object to a file of the table. Returns `None` for the empty object that
+    /// stands for the prefix itself.
     fn describe(&self, object: ListedObject) -> Option<StoredFile> {
         let name = object.key.strip_prefix(&self.0.key("")).filter(|name| !name.is_empty())?;
         Some(StoredFile { name: name.into(), bytes: Some(object.bytes) })

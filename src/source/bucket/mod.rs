@@ -1,7 +1,7 @@
 //! The [`Store`] of a prefix in an S3 bucket.
 //!
-//! An object's *stamp* is its size and a hash of its ETag. A read fails if the stamp has changed
-//! since the object was listed.
+//! A read fails if the object's stamp, its size and a hash of its ETag, has changed since the
+//! object was listed.
 
 mod destination;
 mod ranges;

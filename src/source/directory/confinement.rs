@@ -1,7 +1,7 @@
 //! Keeps every access to a file within the shared directories.
 //!
-//! A *share* is a directory that the node's owner has permitted with `--share`, or with
-//! `--writable` for output. A *real path* is a path with all symbolic links resolved.
+//! A *real path* is a path with all symbolic links resolved. The directories of `--writable` are
+//! confined like [shares](crate::shares).
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -61,8 +61,8 @@ struct OpenShare {
 /// replaces directories with links.
 pub(super) struct Confinement {
     pub(super) shares: SharedDirectories,
-    /// The shared directory that contains the dataset or the output table. It is kept open, because
-    /// most symbolic links point into it rather than into another shared directory.
+    /// The share that contains the dataset or the table. It is kept open, because most symbolic
+    /// links point into it rather than into another share.
     share: OpenShare,
 }
 

@@ -1,4 +1,4 @@
-//! The [`Storage`] of a job's output table, its *destination*, in a directory.
+//! The [`Storage`] of a destination in a directory.
 //!
 //! Each access opens the directory again, below the directories of `--writable`, and then names one
 //! file in it without following a link.
@@ -236,8 +236,7 @@ impl Storage for DirectoryDestination {
     }
 }
 
-/// Why the directory of an output table cannot be used. Each message can follow "cannot write to
-/// DESTINATION: ".
+/// Why a destination cannot be used. Each message can follow "cannot write to DESTINATION: ".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteFault {
     #[error(

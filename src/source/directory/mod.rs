@@ -1,8 +1,8 @@
 //! Implements [`Store`] for a directory. That is either a directory below a node's `--share`, or
 //! any local directory that a `dlc` command reads without a node.
 //!
-//! A file's *stamp* is its size and modification time. A read fails if the stamp has changed since
-//! the file was listed.
+//! A read fails if the file's stamp, its size and modification time, has changed since the file was
+//! listed.
 
 mod confinement;
 mod destination;

@@ -67,7 +67,8 @@ fn without_links(base: BorrowedFd, path: &Path, flags: OFlags) -> Result<OwnedFd
 }
 
 /// Calls `open` again after `EAGAIN` and `EINTR`. `EAGAIN` occurs if a rename races with `openat2`,
-/// or if a process such as a file server holds a lease on the file, which the kernel soon revokes.
+/// or if a process such as a file server holds a kernel lease on the file, which the kernel soon
+/// revokes.
 fn retry(open: impl Fn() -> Result<OwnedFd, Errno>) -> Result<OwnedFd, Errno> {
     loop {
         match open() {

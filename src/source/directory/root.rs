@@ -1,7 +1,6 @@
 //! The directory of a dataset, and reading the files below it.
 //!
-//! That directory is the dataset's *root*. A node may read only within its *shares*, the
-//! directories of `--share`.
+//! That directory is the dataset's root. A node may read only within its [shares](crate::shares).
 
 use std::ffi::OsStr;
 use std::fs::File;

@@ -1,8 +1,7 @@
 //! The directory traversal that both jobs and uploads use.
 //!
-//! The *root* is the directory that is walked. On a node, links must stay within the *shares*, the
-//! directories of `--share`. `record_progress` shows that the thread is not stuck in I/O, so that
-//! its caller keeps waiting.
+//! On a node, links must stay within the [shares](crate::shares). `record_progress` shows that the
+//! thread is not stuck in I/O, so that its caller keeps waiting.
 
 use std::cell::RefCell;
 use std::collections::HashSet;

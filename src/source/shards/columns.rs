@@ -13,8 +13,8 @@ use crate::names::has_image_extension;
 pub(super) const LABEL_COLUMN: &str = "label";
 /// The number of rows that are examined to detect the input column.
 pub(super) const SURVEY_ROWS: usize = 100;
-/// How many bytes of a tar or JSON Lines file are searched for the columns of `--keep`. These
-/// formats have no header that lists their columns.
+/// How many bytes of a tar or JSON Lines file are searched for the kept columns. These formats have
+/// no header that lists their columns.
 pub(super) const SEARCHED_BYTES: u64 = 8 << 20;
 /// The minimum size of a value that counts as an image. Shorter values are flags or keys, even if
 /// an image could begin with them.

@@ -1,5 +1,4 @@
-//! Why a range of a shard was not read. A *shard* is a file with many inputs: a tar archive, a
-//! Parquet file or a list of addresses.
+//! Why a [section](crate::shards::section) of a shard was not read.
 
 use dlc_sandbox::SandboxError;
 

@@ -1,13 +1,9 @@
-//! Gives the sections of all shards the same kept columns (the columns that `--keep` copies to the
-//! output), whatever their format.
+//! Gives the sections of all shards the same kept columns, whatever their format.
 //!
 //! A column that a shard lacks gets its value from a [directory](super::partitions) named
 //! `COLUMN=VALUE` in the shard's path (Hive partitioning), or else is null.
 //!
-//! A *section* is a range of the file that a node reads at once. A `Sample` is one input with its
-//! ground-truth label and its values for `--keep`. The *selection* is the job's choice of files and
-//! columns. A column *widens* if it needs a larger type or has larger values than the job has seen
-//! so far.
+//! A column *widens* if it needs a larger type or has larger values than the job has seen so far.
 
 use dlc_protocol::kept::{self, Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_protocol::listing::FilePart;
@@ -20,11 +16,11 @@ use super::section::{Content, Sample, Section};
 use crate::content::ContentError;
 use crate::source::Source;
 
-/// The names of the columns of `--keep` that a shard lacks, each with the error that says so.
+/// The names of the kept columns that a shard lacks, each with the error that says so.
 pub(super) type Lacking = Vec<(String, ContentError)>;
 
-/// Calls `read`, and retries without each column of `--keep` that the shard turns out to lack.
-/// Returns the result and the lacking columns.
+/// Calls `read`, and retries without each kept column that the shard turns out to lack. Returns the
+/// result and the lacking columns.
 pub(super) fn with_own_columns<T>(
     mut selection: Selection,
     read: impl Fn(&Selection) -> Result<T, ShardError>,
@@ -90,8 +86,8 @@ pub(super) fn read_section(
     Ok((section, found))
 }
 
-/// Gives an error row to each sample whose value in the `--keep` column with index `position` is
-/// too large to store as `kind`. Otherwise that value would fail all inputs that were read with it.
+/// Gives an error row to each sample whose value in the kept column with index `position` is too
+/// large to store as `kind`. Otherwise that value would fail all inputs that were read with it.
 fn reject_large_values(
     known: &KeptColumn,
     kind: &KeptType,
@@ -109,7 +105,7 @@ fn reject_large_values(
 }
 
 /// Describes the column `known` as it occurs in `samples`, with its type `kind` and the size of its
-/// values. `position` is its index among the columns of `--keep`.
+/// values. `position` is its index among the kept columns.
 fn describe(
     known: &KeptColumn,
     mut kind: KeptType,

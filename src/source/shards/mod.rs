@@ -1,10 +1,9 @@
 //! Files that hold many inputs: tar archives, Parquet files and lists.
 //!
-//! A shard is listed in *sections* of up to 64 MiB, each of which goes to the coordinator as one
-//! *page* of the dataset's listing. Finding the inputs of a section reads their images anyway, so
-//! these are returned too, and the node holds them for its tasks. A section follows from its
-//! *cursor* alone, which names the file and a position, so any node can list it again. A `Locator`
-//! says where the image of one input is.
+//! A shard is listed in sections of up to 64 MiB, each of which goes to the coordinator as one
+//! page. Finding the inputs of a section reads their images anyway, so these are returned too, and
+//! the node holds them for its tasks. A section follows from its cursor alone, which names the file
+//! and a position, so any node can list it again.
 //!
 //! | module | a position is | an input is |
 //! |---|---|---|
@@ -77,12 +76,11 @@ pub(crate) fn first_cursor(file: &FilePart) -> Cursor {
     ShardCursor { file: file.clone(), position: Position::START }.into()
 }
 
-/// Lists the inputs in the range of a shard that begins at `cursor`, as one page of the dataset's
-/// listing. May block.
+/// Lists the inputs of the section that begins at `cursor`, as one page. May block.
 ///
 /// If the shard cannot be read, the page has an error row. Unless the content is at fault, the page
-/// also has a [`ShardFailure`], which says whether the store still serves the `witnesses` (sample
-/// files of the dataset). This distinguishes an outage from a bad shard.
+/// also has a [`ShardFailure`], which says whether the store still serves the `witnesses`. This
+/// distinguishes an outage from a bad shard.
 ///
 /// # Errors
 /// The whole dataset is inaccessible, or the cursor does not point into a shard.
@@ -118,8 +116,8 @@ pub fn list_shard(
     Ok(ShardPage { page: ListedPage { failure, ..page }, images, error: Some(error.into()) })
 }
 
-/// Returns whether `store` is reachable, by reading a byte from any of the `witnesses`, which are
-/// sample files of the dataset. The error that a file has changed also counts as success.
+/// Returns whether `store` is reachable, by reading a byte from any of the `witnesses`. The error
+/// that a file has changed also counts as success.
 fn reaches(store: &dyn Store, witnesses: &[Witness]) -> bool {
     witnesses.iter().any(|Witness { path, stamp, .. }| {
         let first_byte = store.read(&FilePart::whole(path.clone(), *stamp).part(0, 1));
@@ -182,7 +180,7 @@ pub(crate) fn read_members(store: &dyn Store, members: &[Locator]) -> Images {
         .collect()
 }
 
-/// Reads members of the compressed archive `file` that are [neighbors](are_neighbors), in one pass.
+/// Reads members of the compressed archive `file` that are [neighbors](are_neighbors), in one scan.
 pub(crate) fn read_compressed(source: &Source, file: &FilePart, members: &[Locator]) -> Images {
     // The decompressed members may still be in memory. Read one byte from the store anyway, so that
     // success always means that the store still serves the file.

@@ -1,10 +1,7 @@
-//! Turns a *section*, a range of a shard that was read at once, into a *page*: the list of its
-//! inputs that goes to the coordinator.
+//! Turns a [section](crate::shards::section) into a page.
 //!
-//! Each input gets a *key*, its name in the output's `file` column, and a *locator*, which says
-//! where its image is. If the job has `--out DIR/`, the input also gets an *identity*, by which a
-//! repeated run of the job finds its row. `kept` holds the values that `--keep` copies to the
-//! output.
+//! Each input gets a key and a locator. If the job has `--out DIR/`, the input also gets an
+//! identity.
 
 use dlc_protocol::listing::{
     ByteRange, Cursor, FilePart, Findings, ListedFile, ListedPage, Locator,
@@ -18,10 +15,10 @@ use crate::address;
 use crate::error::SourceError;
 use crate::source::Source;
 
-/// The listed inputs of one range of a shard, with the images that were read while listing them.
+/// The listed inputs of one section, with the images that were read while listing them.
 #[derive(Debug)]
 pub struct ShardPage {
-    /// The page of the dataset's listing to send to the coordinator.
+    /// The page to send to the coordinator.
     pub page: ListedPage,
     /// The encoded images of some or all of the listed inputs.
     pub images: Vec<(Locator, Vec<u8>)>,

@@ -1,7 +1,8 @@
-//! Reads one section of an archive or a text list in few requests, and almost nothing beyond it.
+//! Reads one [section](crate::shards::section) of an archive or a text list in few requests, and
+//! almost nothing beyond it.
 //!
-//! A *section* is a range of the file that a node reads at once. Its *budget* is the number of
-//! bytes that it should cover. It may exceed the budget to finish its last record.
+//! A section's *budget* is the number of bytes that it should cover. It may exceed the budget to
+//! finish its last record.
 
 use std::io::{self, Read, Seek, SeekFrom};
 

@@ -1,8 +1,7 @@
-//! The inputs of a *section*: a contiguous part of a shard that is read at once, and becomes one
-//! page of the listing.
+//! The inputs of a *section*: a contiguous range of a shard that is read at once, and becomes one
+//! page.
 //!
-//! A *page* is one message to the coordinator, so its inputs and its text are limited. An input's
-//! *kept* values are the values that `--keep` copies from the dataset to the output.
+//! A page is one message to the coordinator, so its inputs and its text are limited.
 
 use dlc_protocol::kept::KeptType;
 use dlc_protocol::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
@@ -12,14 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ShardError;
 
-/// A section, the range of a shard that is read at once, ends soon after this many bytes.
+/// A section ends soon after this many bytes.
 pub(super) const SECTION_BYTES: u64 = 64 << 20;
 /// The target number of inputs that are listed from a shard at once.
 pub(super) const SECTION_INPUTS: usize = 2_500;
-/// The images that stay in memory from one read range of a shard have at most this many bytes
-/// together.
+/// The images that stay in memory from one section have at most this many bytes together.
 pub(super) const HELD_BYTES_MAX: u64 = 256 << 20;
-/// The values that `--keep` copies for one input have at most this many bytes.
+/// The kept values of one input have at most this many bytes.
 pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A name or an address has at most this many bytes.
 pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
@@ -27,11 +25,11 @@ pub(super) const NAME_BYTES_MAX: usize = 8 << 10;
 /// soon.
 pub(crate) const FIRST_SECTION_BYTES: u64 = 4 << 20;
 const SECTION_BYTES_MIN: u64 = 64 << 10;
-/// The maximum number of inputs in one line of JSON Lines. A page of the dataset's listing counts
-/// as full while it still has room for this many inputs, so that its last line always fits.
+/// The maximum number of inputs in one line of JSON Lines. A page counts as full while it still has
+/// room for this many inputs, so that its last line always fits.
 pub(super) const SAMPLE_INPUTS_MAX: usize = 64;
 
-/// Where a section begins. A section is a range of a shard that is read at once.
+/// Where a section begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     /// The byte offset in the shard, or the row number in a Parquet file.
@@ -56,12 +54,12 @@ pub(super) struct Sample {
     pub(super) content: Content,
     /// The ground-truth label, if the shard has one for this input.
     pub(super) truth: Option<String>,
-    /// The values of the columns of `--keep`, in the order of the selection.
+    /// The values of the kept columns, in the order of the selection.
     pub(super) kept: Vec<Value>,
 }
 
 impl Sample {
-    /// Describes an input without a true label or values for `--keep`.
+    /// Describes an input without a true label or kept values.
     pub(super) fn bare(content: Content) -> Sample {
         Sample { content, truth: None, kept: Vec::new() }
     }
@@ -91,7 +89,7 @@ pub(super) enum Content {
     /// An unusable input, which gets an error row.
     Invalid { name: Name, cause: String },
     /// A record of a list that cannot be parsed, and gets an error row. The damage may hide valid
-    /// entries, so the results that earlier jobs have written for the list must not be deleted.
+    /// entries, so the results that earlier runs have written for the list must not be deleted.
     Malformed { row: u64, cause: String },
 }
 
@@ -111,12 +109,12 @@ impl Name {
     }
 }
 
-/// The inputs in one range of a shard that is read at once.
+/// The inputs of one section.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Section {
     pub(super) samples: Vec<Sample>,
-    /// The type of each column of `--keep`, or `None` if the shard lacks it. A format that has only
-    /// text leaves this empty.
+    /// The type of each kept column, or `None` if the shard lacks it. A format that has only text
+    /// leaves this empty.
     pub(super) kept_types: Vec<Option<KeptType>>,
     pub(super) skipped: Skipped,
     /// The error that makes a part of the shard after `samples` unreadable, if any.
@@ -127,8 +125,7 @@ pub(super) struct Section {
     pub(super) read_bytes: u64,
     /// Whether the shard is compressed, so that the ranges of members count decompressed bytes.
     pub(super) is_compressed: bool,
-    /// The bytes that the samples' names, labels and values for `--keep` take in a page of the
-    /// dataset's listing.
+    /// The bytes that the samples' names, labels and kept values take in a page.
     text_bytes: usize,
     pub(super) image_bytes: u64,
 }
@@ -139,8 +136,8 @@ impl Section {
         Section { damage: Some(cause.to_string()), ..Section::default() }
     }
 
-    /// Adds an input, or an error in its place if its values for `--keep` are too large.
-    /// `path_bytes` is the length of the shard's path.
+    /// Adds an input, or an error in its place if its kept values are too large. `path_bytes` is
+    /// the length of the shard's path.
     pub(super) fn push(&mut self, mut sample: Sample, path_bytes: usize) {
         let mut kept_bytes = Record::encode_values(&sample.kept).0.len();
         if kept_bytes > KEPT_BYTES_MAX || self.text_bytes + kept_bytes > 2 * PAGE_BYTES_MAX {
@@ -161,8 +158,8 @@ impl Section {
         self.samples.push(sample);
     }
 
-    /// Returns whether this range of the shard has reached its limit on inputs, text or image
-    /// bytes. It must then end, even if the next range has to read some bytes again.
+    /// Returns whether this section has reached its limit on inputs, text or image bytes. It must
+    /// then end, even if the next range has to read some bytes again.
     pub(super) fn is_full(&self) -> bool {
         self.samples.len() + SAMPLE_INPUTS_MAX + 1 >= PAGE_INPUTS_MAX
             || self.text_bytes >= PAGE_BYTES_MAX
@@ -219,7 +216,7 @@ impl Content {
         }
     }
 
-    /// Parses `entry`, the path or URL in this `row` of a list of images. A malformed entry gives
+    /// Parses `entry`, the path or URL in this `row` of a list. A malformed entry gives
     /// `Content::Invalid`.
     pub(super) fn of_entry(entry: &[u8], row: u64) -> Content {
         let cause = match str::from_utf8(entry) {

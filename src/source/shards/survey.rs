@@ -1,9 +1,6 @@
 //! Checks the options of a job against its shards, before any input is listed.
 //!
-//! A *shard* is a file with many inputs: a tar archive, a Parquet file or a list of addresses. The
-//! *selection* is the job's choice of files and columns. To *resolve* it is to fill in the column
-//! that has the inputs. *Kept* columns are the columns that `--keep` copies from the dataset to the
-//! output.
+//! To *resolve* a selection is to fill in the column that has the inputs.
 
 use dlc_protocol::kept::{KeptColumn, KeptType};
 use dlc_protocol::listing::FilePart;
@@ -21,12 +18,11 @@ use crate::source::Source;
 /// The detection of a dataset's columns gives up after this many unusable shards. Empty shards do
 /// not count.
 const SURVEYED_SHARDS_MAX: usize = 8;
-/// A column of `--keep` that the first readable shard lacks is looked for in at most this many
-/// shards.
+/// A kept column that the first readable shard lacks is looked for in at most this many shards.
 const SEARCHED_SHARDS_MAX: usize = 256;
 
 /// Chooses the column of the inputs from the first of the `shards` that can be read, and checks
-/// that the columns of `--keep` exist.
+/// that the kept columns exist.
 ///
 /// # Errors
 /// The input column is ambiguous, or no examined shard has a requested column.
@@ -77,7 +73,7 @@ pub(crate) fn resolve_selection(
 }
 
 /// Checks `selection` against the one shard `file`. Returns it with the input column filled in, and
-/// the columns of `--keep` that this shard lacks.
+/// the kept columns that this shard lacks.
 fn resolve(
     source: &Source,
     file: &FilePart,
@@ -92,9 +88,9 @@ fn resolve(
     })
 }
 
-/// Looks for the `lacking` columns of `--keep` in the names of partition directories
-/// (`NAME=VALUE/`), and in a sample of the shards. Returns the columns that were not found. A
-/// partition column with a text value gets the text type in `selection`.
+/// Looks for the `lacking` kept columns in the names of partition directories (`NAME=VALUE/`), and
+/// in a sample of the shards. Returns the columns that were not found. A partition column with a
+/// text value gets the text type in `selection`.
 fn search(
     source: &Source,
     selection: &mut Selection,

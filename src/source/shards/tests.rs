@@ -234,9 +234,8 @@ fn a_damaged_archive_gives_its_first_members_and_an_error_row() {
     assert_eq!(rows[2..], ["s.tar/2.png", "s.tar/3.png"]);
 }
 
-/// A failed read gives one error row and, unlike damaged content, also a `ShardFailure`. The
-/// witnesses are sample files of the dataset, whose first byte is read to tell whether the store is
-/// still reachable.
+/// A failed read gives one error row and, unlike damaged content, also a `ShardFailure`. The first
+/// byte of the witnesses is read to tell whether the store is still reachable.
 #[test]
 fn a_failed_read_is_not_taken_for_damage() {
     let shard = Shard::new("s.tar", web_dataset(10, 100_000), &[]);

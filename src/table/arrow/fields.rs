@@ -1,7 +1,4 @@
 //! The Arrow fields of a table's columns.
-//!
-//! *Result* columns hold the model's output. *Kept* columns are the columns that `--keep` copies
-//! from the dataset to the output.
 
 use arrow_schema::extension::{EXTENSION_TYPE_METADATA_KEY, EXTENSION_TYPE_NAME_KEY};
 use arrow_schema::{DataType, Field as ArrowField, Fields, TimeUnit as ArrowUnit};

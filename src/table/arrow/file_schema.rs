@@ -1,7 +1,6 @@
 //! The columns of a Parquet file, with the types that pyarrow gives them.
 //!
-//! A `KeptType` is dlc's own description of a type that `--keep` can copy to an output table. A
-//! column's *stored* type comes from the Parquet schema, and its *declared* type from the Arrow
+//! A column's *stored* type comes from the Parquet schema, and its *declared* type from the Arrow
 //! schema in the file's metadata.
 
 use std::collections::BTreeSet;
@@ -33,7 +32,7 @@ pub struct FileSchema {
     /// The metadata to pass to the Parquet reader. Columns are then read with the types of the
     /// Parquet schema, and text and bytes as `Utf8View` and `BinaryView`, which avoids copies.
     pub reading: ArrowReaderMetadata,
-    /// The type of each column, or `None` if the type cannot be copied to an output table.
+    /// The type of each column, or `None` if the type cannot be kept.
     pub types: Vec<Option<KeptType>>,
 }
 

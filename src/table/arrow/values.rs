@@ -1,6 +1,4 @@
 //! Takes values out of the arrays that are read with a [`FileSchema`](crate::FileSchema).
-//!
-//! *Kept* columns are the columns that `--keep` copies from the dataset to the output.
 
 use arrow_array::Array;
 use arrow_array::cast::AsArray as _;
@@ -11,8 +9,7 @@ use super::fields::kept_unit;
 use crate::record::{Floats, Value};
 use crate::schema::ColumnType;
 
-/// Returns the value in this `row` of `array`, or `None` if `--keep` cannot copy its type to an
-/// output table.
+/// Returns the value in this `row` of `array`, or `None` if its type cannot be kept.
 pub fn kept_value(array: &dyn Array, row: usize) -> Option<Value> {
     Some(match array.data_type() {
         DataType::Null => Value::Null,

@@ -1,5 +1,5 @@
-//! The CPU time that the holder of a table's lease needs for each embedding of 768 values. The
-//! lease holder is the one node that may change the table's files.
+//! The CPU time that the holder of a table lease, the writer, needs for each embedding of 768
+//! values.
 //!
 //! The coordinator, the lease holder and two workers are separate processes. `ROWS` sets the size
 //! of the job, in multiples of 10,000.

@@ -8,7 +8,7 @@
 //! - `also`: three models in one job, compared with three jobs;
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
-//! - `lease-holder`: the CPU time that the holder of a table's lease needs per embedding;
+//! - `lease-holder`: the CPU time that the holder of a table lease needs per embedding;
 //! - `rerun`: the same command again over a million inputs, with 1 % new ones;
 //! - `many-rows`: the memory of a job over 20 million rows of shards, and of its second run;
 //! - `many-parts`: reruns of a table of 10,000 parts in MinIO, and their cost per part;

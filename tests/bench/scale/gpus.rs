@@ -1,7 +1,7 @@
 //! One job that writes embeddings from tar shards, on workers with simulated GPUs.
 //!
-//! The coordinator computes nothing, and holds the lease of the table. All processes share the real
-//! cores and loopback, so the images are tiny. Each embedding has 768 values.
+//! The coordinator computes nothing, and holds the table lease. All processes share the real cores
+//! and loopback, so the images are tiny. Each embedding has 768 values.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -23,8 +23,7 @@ impl Sim {
             if *runs == 2 {
                 self.count("inputs re-executed");
             }
-            // After a failed read, any input may run again as a canary: an input that was read
-            // before, and so tells an outage from a bad file.
+            // After a failed read, any input may run again as a canary.
             let inputs = (assignment.job, 0)..=(assignment.job, u32::MAX);
             let has_failed = self.devices.failed_inputs.range(inputs).next().is_some();
             // Nodes drop the inputs of a cancelled job, and a leader with a slow disk assigns them

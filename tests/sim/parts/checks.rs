@@ -1,10 +1,10 @@
 //! Checks that repeated runs of a job leave the table that a first run would write (guarantee P20).
-//! A *night* is one such run, and a *result* is a row that is not an error row. After every change
-//! to the destination, each result must still exist, unless its input was read and is bad, or its
-//! input has vanished and a copy of the result was saved. Whenever the manifest is complete, each
-//! input has the row that a first run would write, or else an earlier result. A night computes only
-//! what it must. A table shrinks by more than a tenth only with permission, and `--append` loses no
-//! result. A name never gets other content, so a reader gets the whole file that it has listed.
+//! A *night* is one such run. After every change to the destination, each result must still exist,
+//! unless its input was read and is bad, or its input has vanished and a copy of the result was
+//! saved. Whenever the manifest is complete, each input has the row that a first run would write,
+//! or else an earlier result. A night computes only what it must. A table shrinks by more than a
+//! tenth only with permission, and `--append` loses no result. A name never gets other content, so
+//! a reader gets the whole file that it has listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

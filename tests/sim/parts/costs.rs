@@ -44,7 +44,7 @@ fn a_rerun_with_nothing_new_reads_many_indexes_at_once() {
         let costs = run(&storage, 2, files);
         assert_eq!(costs.part_reads, OPENING_READS);
         assert!(costs.requests <= PARTS + OVERHEAD, "{costs:?}");
-        // The other batches change the lease and the manifest, one file at a time.
+        // The other batches change the table lease and the manifest, one file at a time.
         assert!(costs.batches <= 2 * PARTS / CONCURRENCY + 30, "{costs:?}");
         assert_few_listings(costs);
         assert_eq!(storage.part_names(), parts);

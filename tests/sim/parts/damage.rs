@@ -92,7 +92,7 @@ fn job(id: u64, files: Vec<ListedFile>, mode: Mode) -> Coordinator {
     coordinator
 }
 
-/// Returns all files but the leases and the manifest.
+/// Returns all files but the table leases and the manifest.
 fn data_files(storage: &MemoryStorage) -> BTreeMap<DestinationFile, Vec<u8>> {
     let mut files = storage.files.read().clone();
     files.retain(|file, _| {

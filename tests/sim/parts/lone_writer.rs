@@ -49,7 +49,7 @@ pub struct Run {
     pub writer: Writer,
     pub now: Time,
     pub activity: WriterActivity,
-    /// The lease under which workers may stage their parts, as the writer last reported it.
+    /// The epoch in which workers may stage their parts, as the writer last reported it.
     pub staging_epoch: Option<u32>,
 }
 

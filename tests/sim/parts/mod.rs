@@ -1,7 +1,6 @@
-//! Jobs that write a table as *parts* (files of rows) with `--out DIR/`. A completed job must leave
-//! the table that a first run would write (guarantee P20). The same command runs on several
-//! *nights*, over a dataset that changes in between, while writers are paused and their storage
-//! fails.
+//! Jobs that write a table with `--out DIR/`. A completed job must leave the table that a first run
+//! would write (guarantee P20). The same command runs on several nights, over a dataset that
+//! changes in between, while writers are paused and their storage fails.
 //!
 //! `dataset` has the inputs, `storage` the destination, and `checks` what must hold for it.
 //! `lone_writer` runs a writer without a cluster, `scripts` shows each of its steps, and

@@ -1,4 +1,4 @@
-//! A writer keeps its lease, its state and the staged parts while its storage throttles.
+//! A writer keeps its table lease, its state and the staged parts while its storage throttles.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ fn runs_complete_under_one_lease_each_if_a_third_of_the_requests_fail() {
         let storage = MemoryStorage::new(4);
         let mut history = History::default();
         for number in 0..7 {
-            // A lease whose creation has seemed to fail is taken over, so it is acquired first.
+            // A table lease whose creation has seemed to fail is taken over, so it is acquired
+            // first.
             storage.throttle(0, seed);
             storage.plan(Mishap::None);
             let mut run = Run::new(Coordinator::new(Night::new(seed, number)));

@@ -90,7 +90,8 @@ fn a_paused_writer_changes_nothing_after_another_cluster_has_completed() {
     });
 }
 
-/// Seed 1405: the successor reads the lease, and is then paused while the first writer goes on.
+/// Seed 1405: the successor reads the table lease, and is then paused while the first writer goes
+/// on.
 #[test]
 fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
     for seed in 0..12 {
@@ -119,7 +120,7 @@ fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
     }
 }
 
-/// Returns whether a lease records the format of the dataset, on which the next run relies.
+/// Returns whether a table lease records the format of the dataset, on which the next run relies.
 fn has_dataset_format(storage: &MemoryStorage) -> bool {
     let files = storage.files.read();
     let mut leases =
@@ -138,7 +139,7 @@ fn a_successor_keeps_the_dataset_format_that_its_predecessor_has_recorded() {
     while !matches!(first.coordinator.orders.goal, Goal::Complete(_)) {
         first.step(&storage, &mut history);
     }
-    // The successor reads the lease before the first writer records the format.
+    // The successor reads the table lease before the first writer records the format.
     let orders = WriterOrders { generation: 2, ..first.coordinator.orders.clone() };
     let mut successor = Run::new(Coordinator { orders, ..first.coordinator.clone() });
     successor.step(&storage, &mut history);

@@ -1,7 +1,6 @@
-//! Lists the blobs at startup, from their directory entries alone.
+//! Lists the [blobs](dlc_protocol::types::Blob) at startup, from their directory entries alone.
 //!
-//! A *blob* is the immutable content of one version of an SDFS file. The blobs are spread over
-//! subdirectories, the *shards*.
+//! The blobs are spread over subdirectories, the blob store's shards.
 //!
 //! Opening each file would cost one random read per blob, which is minutes for a million of them.
 

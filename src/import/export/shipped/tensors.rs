@@ -91,8 +91,8 @@ pub(super) fn bind(graph: &[u8], tensors: &Tensors) -> Result<Vec<u8>, ExportErr
 /// Reads the tensor `name` as float32.
 pub(super) fn read(name: &str, tensor: &StoredTensor) -> Result<FloatTensor, ExportError> {
     let data = tensor.read_floats().map_err(|error| read_error(name, tensor, error))?;
-    // Catch the weights of a diverged training run here. An export would notice them when it runs
-    // the model, but a shipped graph gets no such test run. Without an early exit, this vectorizes.
+    // Catch the weights of a diverged training here. An export would notice them when it runs the
+    // model, but a shipped graph gets no such test. Without an early exit, this vectorizes.
     let values = data.as_chunks().0.iter().map(|value| f32::from_le_bytes(*value));
     if !values.fold(true, |are_finite, value| are_finite & value.is_finite()) {
         return Err(invalid(&format!("the tensor {name}"), "it has NaN or infinity"));

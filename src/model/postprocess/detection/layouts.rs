@@ -1,8 +1,6 @@
 //! Reads the candidates for boxes from the outputs of each [`Layout`].
 //!
-//! A layout is the output format of one family of detectors. A head is what a YOLO model appends to
-//! each box: mask coefficients, keypoints or an angle. The model is untrusted, so the work on each
-//! image is charged to a budget of bytes and of steps, where a step is about one comparison.
+//! A *head* is what a YOLO model appends to each box: mask coefficients, keypoints or an angle.
 
 use ndarray::{Array2, Array3, ArrayView1, ArrayView2, s};
 

@@ -8,10 +8,6 @@
 //!
 //! A mask has the pixels within its box whose logits are positive. It is encoded column by column,
 //! so the memory does not grow with the image's area.
-//!
-//! A `Plan` describes how the image was resized, cropped and padded for the model. The model is
-//! untrusted, so the work on each image is charged to a budget of bytes and of steps, where a step
-//! is about one comparison.
 
 use std::ops::Range;
 

@@ -1,7 +1,4 @@
 //! Non-maximum suppression (NMS), which drops each box that overlaps a more confident box too much.
-//!
-//! The model is untrusted, so the work on each image is charged to a budget of bytes and of steps,
-//! where a step is about one comparison.
 
 use super::bounds::iou;
 use super::layouts::{Candidate, Proposals};

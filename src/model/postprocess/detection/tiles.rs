@@ -2,9 +2,6 @@
 //!
 //! Both follow the defaults of `get_sliced_prediction` in SAHI 0.12 (Akyon et al., "Slicing Aided
 //! Hyper Inference and Fine-tuning for Small Object Detection", 2022).
-//!
-//! The model is untrusted, so the work on each image is charged to a budget of bytes and of steps,
-//! where a step is about one comparison.
 
 use std::collections::BTreeMap;
 

@@ -2,9 +2,6 @@
 //!
 //! This is PyTorch's `interpolate(mode="bilinear", align_corners=False)`, on the planes without
 //! their padding. Classes cannot be interpolated, so they get its mode `nearest`.
-//!
-//! The model is untrusted, so the work on each image is charged to a budget of bytes and of steps,
-//! where a step is about one comparison.
 
 use std::ops::Range;
 

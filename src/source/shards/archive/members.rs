@@ -1,8 +1,4 @@
-//! Turns the members of one *section*, a range of a tar archive that is read at once, into inputs.
-//!
-//! As in WebDataset, consecutive members such as `a.jpg` and `a.txt` form a *sample*. A *sidecar*
-//! is a member with metadata about an image. It is *kept* if `--keep` names its extension, which
-//! copies its text to the output.
+//! Turns the members of one [section](crate::shards::section) of a tar archive into inputs.
 
 use dlc_table::Value;
 

@@ -1,13 +1,9 @@
 //! Tar archives, as WebDataset reads them.
 //!
-//! Consecutive members whose paths agree up to the first dot of the name are one *sample*, and a
-//! section ends between samples. Each image is an input. `--keep` names its [`sidecars`] by their
-//! extensions, and `cls` is its true label.
-//!
-//! A *section* is a range of the file that a node reads at once. Its inputs go to the coordinator
-//! in one message of limited size, a *page* of the dataset's listing. Its *budget* is the number of
-//! bytes that it should cover. A *sidecar* is a member with metadata about an image, such as a
-//! caption, which `--keep` copies to the output.
+//! As in WebDataset, consecutive members whose paths agree up to the first dot of the name are one
+//! *sample*, and a section ends between samples. Each image is an input. Its [`sidecars`] are the
+//! members with metadata about it, such as a caption. `--keep` names them by their extensions, and
+//! `cls` is its true label.
 
 mod header;
 mod members;
@@ -42,26 +38,26 @@ const NAMES_MAX: usize = 64;
 /// if its first member has at least this size, and would end beyond the range being read.
 const LARGE_MEMBER_BYTES: u64 = SECTION_BYTES / 4;
 
-/// Thresholds at which a section, a range of the archive that is read at once, ends. Reaching any
-/// one of them is enough. They are higher for places where ending would separate related members.
+/// Thresholds at which a section ends. Reaching any one of them is enough. They are higher for
+/// places where ending would separate related members.
 struct Limits {
     images: usize,
     text_bytes: usize,
     bytes_over_budget: u64,
 }
 
-/// Once a range of the archive reaches one of these limits, it ends before the next WebDataset
-/// sample, so that an image stays with its caption. All limits on images stay below the 10,000
-/// inputs that a page of the dataset's listing can hold.
+/// Once a section reaches one of these limits, it ends before the next WebDataset sample, so that
+/// an image stays with its caption. All limits on images stay below the 10,000 inputs that a page
+/// can hold.
 const BETWEEN_SAMPLES: Limits =
     Limits { images: 9_000, text_bytes: PAGE_BYTES_MAX, bytes_over_budget: 0 };
-/// The limits at which a range of the archive ends even within a WebDataset sample, between members
-/// with different stems (paths without the last extension). A sample can be huge: `IMG.00001.jpg`
-/// to `IMG.99999.jpg` form one sample, because they agree up to the first dot.
+/// The limits at which a section ends even within a WebDataset sample, between members with
+/// different stems (paths without the last extension). A sample can be huge: `IMG.00001.jpg` to
+/// `IMG.99999.jpg` form one sample, because they agree up to the first dot.
 const BETWEEN_STEMS: Limits =
     Limits { images: 9_800, text_bytes: PAGE_BYTES_MAX * 3 / 2, bytes_over_budget: SECTION_BYTES };
-/// The limits at which a range of the archive ends between any two members, even between an image
-/// and its caption.
+/// The limits at which a section ends between any two members, even between an image and its
+/// caption.
 const ANYWHERE: Limits =
     Limits { images: 9_900, text_bytes: PAGE_BYTES_MAX * 2, bytes_over_budget: 2 * SECTION_BYTES };
 
@@ -97,11 +93,11 @@ pub(super) fn read_section(
     section.finish(start, end)
 }
 
-/// The state of a pass over the members in one range of an archive.
+/// The state of a scan of the members in one section of an archive.
 struct Scan<'a> {
     reader: SectionReader<'a>,
     file: &'a FilePart,
-    /// The extensions of the members that `--keep` copies to the output.
+    /// The extensions of the kept members.
     kept: Vec<String>,
     start: Position,
     /// Whether the section keeps the bytes of its images in memory, and not only their locations.
@@ -111,8 +107,7 @@ struct Scan<'a> {
     /// The section that is being built. Its samples are added from `members` after the scan.
     section: Section,
     image_bytes: u64,
-    /// The bytes that the members will take in a page of the dataset's listing, without
-    /// [`OpenSample::repeated_bytes`].
+    /// The bytes that the members will take in a page, without [`OpenSample::repeated_bytes`].
     text_bytes: usize,
     /// The extensions of the members that are not images, for error messages.
     extensions: BTreeSet<String>,
@@ -201,9 +196,9 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Decides whether the scanned range of the archive ends before the header at `offset`.
-    /// `member` is `None` for an ignored header. Within a sample, this also counts the header and
-    /// records if the sample is split.
+    /// Decides whether the scanned section ends before the header at `offset`. `member` is `None`
+    /// for an ignored header. Within a sample, this also counts the header and records if the
+    /// sample is split.
     fn ends_before(&mut self, offset: u64, member: Option<&Header>) -> bool {
         let exceeds = |limits: Limits, offset: u64| {
             self.members.images.len() >= limits.images

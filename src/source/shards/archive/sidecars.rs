@@ -1,20 +1,20 @@
-//! Matches the images in a range of a tar archive with their *sidecars*: captions, classes and
-//! other metadata.
+//! Matches the images in a [section](crate::shards::section) with their sidecars: captions, classes
+//! and other metadata.
 //!
 //! | image | its possible `txt` sidecars, in order of preference |
 //! |---|---|
 //! | `a.png` | `a.txt`, `a.png.txt` |
 //! | `a.left.png` | `a.left.txt`, `a.left.png.txt`, and `a.txt`, which its whole sample shares |
 //!
-//! A *sample* is a run of consecutive members with the same *key*: the path up to the first dot of
-//! the name. A sidecar in the image's own sample is preferred, because WebDataset lets keys repeat.
+//! The members of a sample have the same *key*: the path up to the first dot of the name. A sidecar
+//! in the image's own sample is preferred, because WebDataset lets keys repeat.
 
 use std::collections::{HashMap, HashSet};
 
 /// A member of a tar archive: an image, or a sidecar file with metadata about an image.
 pub(super) struct Member<T> {
     pub(super) name: String,
-    /// The number of the member's WebDataset sample, within the range of the archive that was read.
+    /// The number of the member's WebDataset sample, within the section that was read.
     pub(super) sample: usize,
     pub(super) content: T,
 }

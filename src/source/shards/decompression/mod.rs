@@ -1,9 +1,9 @@
 //! Reads compressed shards at any offset.
 //!
-//! A gzip or zstd stream can only be decoded from its start. But a job reads a shard in ranges,
-//! called *sections*. So a node keeps its decompressors between the sections, and continues with
-//! the one that is nearest before the offset. Reading a shard in order thus takes one pass. A node
-//! that takes over decodes from the start.
+//! A gzip or zstd stream can only be decoded from its start. But a job reads a shard in
+//! [sections](crate::shards::section). So a node keeps its decompressors between the sections, and
+//! continues with the one that is nearest before the offset. A shard that is read in order is thus
+//! decoded only once. A node that takes over decodes from the start.
 
 mod codec;
 

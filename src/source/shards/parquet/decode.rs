@@ -1,12 +1,9 @@
 //! Decodes the rows of a Parquet file that the node asks for. This code runs in a sandbox, and a
 //! `Query` is one request of the node.
 //!
-//! The node lists a file in ranges of rows, called *sections*. A section is some whole row groups,
-//! which are fetched as one range. Only a row group that is too large for one section is split, and
-//! then read data page by data page.
-//!
-//! A `Sample` is one input with its ground-truth label and its values for `--keep`. *Kept* columns
-//! are the columns that `--keep` copies from the dataset to the output.
+//! A [section](crate::shards::section) is some whole row groups, which are fetched as one range.
+//! Only a row group that is too large for one section is split, and then read data page by data
+//! page.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -189,7 +186,7 @@ impl Decoder {
             let (batch, index) = scan.advance_to(rows.start)?;
             let contents = self.layout.contents(batch, index, rows.start, bytes_max);
             let bytes: u64 = contents.iter().map(Content::image_bytes).sum();
-            // The section must fit into one page of the dataset's listing, with a safety margin.
+            // The section must fit into one page, with a safety margin.
             let count = section.samples.len() + contents.len() + SAMPLE_INPUTS_MAX;
             if section.image_bytes + bytes > bytes_max || count >= PAGE_INPUTS_MAX {
                 break;

@@ -1,6 +1,5 @@
 //! Finds the columns of a Parquet file that a job needs, and extracts their values: the images or
-//! their addresses, the ground-truth label, and the *kept* columns, which `--keep` copies to the
-//! output.
+//! their addresses, the ground-truth label, and the [kept columns](dlc_protocol::kept).
 
 use arrow_array::StructArray;
 use dlc_protocol::json::{self, JsonKind};
@@ -16,8 +15,7 @@ use crate::content::ContentError;
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness, SURVEY_ROWS};
 use crate::shards::section::{Content, NAME_BYTES_MAX, Name, truth};
 
-/// The maximum number of inputs in one row. All inputs of a row must fit into one page of the
-/// dataset's listing, which is one message to the coordinator.
+/// The maximum number of inputs in one row. All inputs of a row must fit into one page.
 const LIST_INPUTS_MAX: usize = PAGE_INPUTS_MAX / 2;
 /// The maximum total length in bytes of the paths or URLs in one row.
 const LIST_ADDRESS_BYTES_MAX: usize = PAGE_BYTES_MAX / 4;
@@ -28,7 +26,7 @@ pub(super) struct Layout {
     label: Option<Column>,
     /// What the numbers in the label column mean, if the file says.
     class_names: Vec<String>,
-    /// The columns of `--keep`, in order. `None` for a column that the file lacks.
+    /// The kept columns, in order. `None` for a column that the file lacks.
     pub(super) kept: Vec<Option<Column>>,
     /// The indexes of the Parquet leaf columns that store the input, the label and the kept
     /// columns.
@@ -111,7 +109,7 @@ impl Layout {
         }
     }
 
-    /// Returns the values of the columns of `--keep` at `index` in `batch`.
+    /// Returns the values of the kept columns at `index` in `batch`.
     pub(super) fn kept(&self, batch: &StructArray, index: usize) -> Vec<Value> {
         self.kept.iter().map(|column| value(column.as_ref(), batch, index)).collect()
     }

@@ -15,10 +15,6 @@
 //! | [`decode`] | sandbox | cuts the rows into sections |
 //! | [`layout`], [`inputs`] | sandbox | which columns are read, and what their values mean |
 //! | [`mod@file`], [`remote_file`] | sandbox | the footer and the rows, in few requests |
-//!
-//! A *section* is a range of the file that a node reads at once. The *selection* is the job's
-//! choice of files and columns. *Kept* columns are the columns that `--keep` copies from the
-//! dataset to the output.
 
 mod decode;
 mod file;
@@ -62,7 +58,7 @@ struct Query {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Task {
-    /// Choose the input column, and check that the columns of `--keep` exist.
+    /// Choose the input column, and check that the kept columns exist.
     Resolve,
     Section(Position),
     Rows(RangeInclusive<u64>),

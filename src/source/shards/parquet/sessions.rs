@@ -5,8 +5,8 @@
 //! waits a while for the next query about its file. Answers never depend on whether a sandbox is
 //! reused, and no sandbox sees a second file.
 //!
-//! A *query* asks for the file's columns, for given rows, or for a *section*: the next range of
-//! rows to list. The *selection* is the job's choice of files and columns.
+//! A query asks for the file's columns, for given rows, or for the next
+//! [section](crate::shards::section).
 
 use std::path::PathBuf;
 use std::sync::Once;
@@ -115,8 +115,8 @@ fn run_query(
                     store.read(&file.part(0, 1))?;
                 }
                 match (*answer)? {
-                    // A section must fit into one page of the dataset's listing. The sandbox is
-                    // untrusted, so the node enforces that limit itself.
+                    // A section must fit into one page. The sandbox is untrusted, so the node
+                    // enforces that limit itself.
                     (_, section) if section.samples.len() >= PAGE_INPUTS_MAX => break,
                     answer => return Ok(answer),
                 }

@@ -97,7 +97,7 @@ fn damage_and_bombs_give_an_error_row_after_the_readable_inputs() {
 }
 
 /// The compression is detected from the content, whatever the file's extension, even by a node that
-/// starts at a later section (a range of the shard that is read at once).
+/// starts at a later section.
 #[test]
 fn the_content_decides_about_the_compression_in_every_section() {
     let archive = web_dataset(6, 1 << 20);

@@ -1,8 +1,7 @@
 //! CSV and TSV files: finds the delimiter, the header and the columns of each file.
 //!
-//! Each record after the header is an *entry*, which names an image by its *address*: a path or a
-//! URL. A record is *regular* if it has as many fields as the first record. *Kept* columns are the
-//! columns that `--keep` copies from the dataset to the output.
+//! Each record after the header is an entry. A record is *regular* if it has as many fields as the
+//! first record.
 
 use dlc_protocol::selection::{Format, Selection};
 use dlc_table::Value;
@@ -18,8 +17,7 @@ use crate::shards::section::{Content, Sample, truth};
 /// names every file `.csv`.
 const DELIMITERS: [u8; 4] = *b",;\t|";
 
-/// The layout of a delimited file: which fields hold the address, the label and the values for
-/// `--keep`.
+/// The layout of a delimited file: which fields hold the address, the label and the kept values.
 pub(super) struct Fields {
     /// The field separator, or `None` if each whole line is one field.
     pub(super) delimiter: Option<u8>,

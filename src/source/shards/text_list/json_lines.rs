@@ -1,7 +1,6 @@
 //! JSON Lines: each line is an object, whose keys are the columns. An absent key is a null.
 //!
-//! The input column has the *entries*: the paths or URLs of images. *Kept* columns are the columns
-//! that `--keep` copies from the dataset to the output.
+//! The input column has the entries.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +111,7 @@ pub(super) fn check_columns(
 pub(super) struct JsonColumns {
     /// The name of the column with the addresses.
     pub(super) input: String,
-    /// The columns of `--keep`, with the types inferred from the lines so far.
+    /// The kept columns, with the types inferred from the lines so far.
     pub(super) kept: Vec<KeptColumn>,
 }
 
@@ -150,8 +149,8 @@ impl JsonColumns {
         Ok(samples)
     }
 
-    /// Converts `cells` to values, and widens the types of the columns of `--keep`. The types
-    /// change only if all `cells` can be converted.
+    /// Converts `cells` to values, and widens the types of the kept columns. The types change only
+    /// if all `cells` can be converted.
     fn keep(&mut self, cells: &[Json]) -> Result<Vec<Value>, LineError> {
         let converted =
             cells.iter().zip(&self.kept).map(|(cell, column)| json_values::convert(*cell, column));

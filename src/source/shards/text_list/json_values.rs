@@ -1,5 +1,5 @@
-//! Converts JSON to *kept* values, which `--keep` copies to the output, and infers their types as
-//! pyarrow does, but never rounds a number.
+//! Converts JSON to [kept values](dlc_protocol::kept), and infers their types as pyarrow does, but
+//! never rounds a number.
 
 use dlc_protocol::kept::{Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_table::Value;

@@ -1,11 +1,7 @@
 //! Lists of paths and addresses: text files with one per line, CSV and TSV files, and JSON Lines.
 //!
-//! A file is read in ranges, called *sections*, each with a *budget* of bytes. Each section reads
-//! the [`head`] of its file again, so the files of a dataset may differ in their delimiters and in
-//! the order of their columns.
-//!
-//! The *selection* is the job's choice of files and columns. A `Sample` is one input with its
-//! ground-truth label and its values for `--keep`.
+//! Each section reads the [`head`] of its file again, so the files of a dataset may differ in their
+//! delimiters and in the order of their columns.
 
 mod delimited;
 mod head;

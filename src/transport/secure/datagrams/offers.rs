@@ -1,8 +1,8 @@
 //! The responder's half-open sessions, called *offers*. Replayed initiations create offers too, so
 //! their number is bounded and they are kept apart from the established sessions.
 //!
-//! An *initiation* is the first datagram of a Noise handshake. The responder answers it with an
-//! offer, which the initiator *confirms* by sending data in the new session.
+//! The responder answers an initiation with an offer, which the initiator *confirms* by sending
+//! data in the new session.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

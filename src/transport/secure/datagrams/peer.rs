@@ -1,7 +1,4 @@
 //! The state for one remote address: its sessions, and when to start a handshake with it.
-//!
-//! An *initiation* is the first datagram of a Noise handshake. A *reset* is a peer's reply to data
-//! that it cannot decrypt, as after a restart.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

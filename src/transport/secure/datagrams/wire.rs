@@ -10,8 +10,7 @@
 //! of one hash, whereas Noise verifies a response only after the key exchange. All protocol
 //! versions must agree on an initiation's first two bytes and its MAC, to detect a mismatch.
 //!
-//! An *initiation* is the first datagram of a Noise handshake. A *reset* is a peer's reply to data
-//! that it cannot decrypt, as after a restart.
+//! A *reset* is a peer's reply to data that it cannot decrypt, as after a restart.
 
 use dlc_protocol::PROTOCOL_VERSION;
 use dlc_protocol::membership::OVERHEAD_BYTES;

@@ -19,7 +19,7 @@ use super::dataset::Dataset;
 use super::proxy::Proxy;
 
 pub(super) const COORDINATOR: &str = "coordinator";
-/// The node that gets the table's lease: it sorts before [`WORKER`], and is an ordinary node.
+/// The node that gets the table lease: it sorts before [`WORKER`], and is an ordinary node.
 pub(super) const WRITER: &str = "holder";
 const WORKER: &str = "worker";
 

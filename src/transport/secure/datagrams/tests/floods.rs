@@ -1,5 +1,5 @@
-//! Tests the rate limits and the bounds on *offers* (half-open sessions) under floods of datagrams.
-//! An *initiation* is the first datagram of a handshake, and `[DATA; 40]` is a forged data packet.
+//! Tests the rate limits and the bounds on offers under floods of datagrams. `[DATA; 40]` is a
+//! forged data packet.
 
 use super::*;
 use crate::secure::datagrams::offers::{OFFERS_MAX, OFFERS_PER_ADDRESS_MAX};

@@ -8,7 +8,7 @@
 //! then deletes the superseded file. Only the highest version of a part belongs to the table, and
 //! the next writer deletes the lower versions that a crash has left.
 //!
-//! Publishing is fenced, but deleting is not: see [`lease`](crate::table_lease). A deposed writer may
+//! Publishing is fenced, but deleting is not: see [`crate::table_lease`]. A deposed writer may
 //! thus delete a file at any later time. That loses no row, because it deletes only superseded
 //! files, which no successor uses, and empty parts. A part that loses all its rows therefore first
 //! gets an empty version, as a tombstone.
@@ -46,8 +46,7 @@ pub(crate) const DECODED_PARTS_MAX: usize = 8;
 pub(crate) struct Destination {
     pub(crate) lease: TableLease,
     pub(crate) table: Table,
-    /// The temporary files with the rows of unchanged or unreadable images, oldest first. These
-    /// rows stay out of the table until this job ends, so that they replace no earlier result.
+    /// The files of [deferred rows](crate::deferred), oldest first.
     pub(crate) deferred: BTreeSet<DestinationFile>,
     /// The [damaged](crate::damage) parts, which are not in `table`. A part is `None` if its index
     /// is damaged too.

@@ -8,13 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, Verdict};
+use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, PartName, Verdict};
 use rangemap::RangeSet;
 
-use crate::destination::Destination;
 use crate::index::{ShardId, Span};
 use crate::roots::{Alias, Roots};
-use crate::table::{covers, range_set, result_serials};
+use crate::table::{Part, Table, covers, range_set, result_serials};
 use crate::table_lease::TableLeaseRecord;
 
 /// The average number of rows per hash bucket.
@@ -76,10 +75,14 @@ fn unclaimed(state: InputState) -> Verdict {
 }
 
 impl EarlierRows {
-    /// Indexes the rows that earlier runs have left in `destination`. Replaced rows must have been
+    /// Indexes the rows that earlier runs have left in `table`. Replaced rows must have been
     /// removed already. The rows of [damaged](crate::damage) parts count as errors.
-    pub(crate) fn new(Destination { table, damaged, lease, .. }: &Destination) -> EarlierRows {
-        let TableLeaseRecord { first_epoch, ref settings, .. } = lease.record;
+    pub(crate) fn new(
+        table: &Table,
+        damaged: &BTreeMap<PartName, Option<Part>>,
+        record: &TableLeaseRecord,
+    ) -> EarlierRows {
+        let TableLeaseRecord { first_epoch, ref settings, .. } = *record;
         let spans = || {
             let intact = table.earlier(first_epoch).flat_map(|part| &part.index.spans).copied();
             let damaged = damaged.values().flatten().flat_map(|part| &part.index.spans);

@@ -163,7 +163,7 @@ impl Session {
             root_index: lease.record.settings.roots().current,
             replaced: Vec::new(),
         };
-        let earlier = Arc::new(EarlierRows::new(&self.destination));
+        let earlier = Arc::new(EarlierRows::new(table, damaged, &lease.record));
         self.phase = Phase::Appending(earlier.clone());
         Progress::Opened(opened, earlier)
     }

@@ -13,14 +13,14 @@ use test_checkers::replicas::ReplicaCount;
 use test_support::namespaces;
 
 use crate::machines::{NODES, STORAGE_NODES, WORKERS};
-use crate::run::{Run, client};
+use crate::run::{ChaosRun, client};
 
 /// The workload makes the log large enough for compaction within this time.
 const COMPACTION_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Waits until all nodes are healthy members, and all files have their replicas. Calls `tick`
 /// meanwhile.
-pub fn wait_for_recovery(run: &Run, mut tick: impl FnMut()) {
+pub fn wait_for_recovery(run: &ChaosRun, mut tick: impl FnMut()) {
     run.eventually("P1", || {
         tick();
         (1..=NODES).try_for_each(check_view)
@@ -38,7 +38,7 @@ pub fn wait_for_recovery(run: &Run, mut tick: impl FnMut()) {
 
 /// Waits until a put is acknowledged and a job advances. A cluster that refuses everything would
 /// pass all other checks. Calls `tick` meanwhile.
-pub fn wait_for_progress(run: &Run, mut tick: impl FnMut()) {
+pub fn wait_for_progress(run: &ChaosRun, mut tick: impl FnMut()) {
     let since = run.now();
     run.eventually("progress", || {
         tick();
@@ -83,7 +83,7 @@ fn under_replicated() -> Result<UnderReplicated, String> {
 
 /// Checks on the disks that each version has four intact replicas, and that no other blob is left
 /// (guarantees P5 and P6).
-pub fn check_replicas(run: &Run) {
+pub fn check_replicas(run: &ChaosRun) {
     run.eventually("P5", || {
         let mut versions: BTreeMap<BlobId, (StoredVersion, Vec<bool>)> = BTreeMap::new();
         for node in 1..=NODES {
@@ -110,7 +110,7 @@ pub fn check_replicas(run: &Run) {
 }
 
 /// Returns the replicas that the catalog lists for `node`, each with whether its file is intact.
-fn read_replicas(run: &Run, node: usize) -> Result<Vec<(StoredVersion, bool)>, String> {
+fn read_replicas(run: &ChaosRun, node: usize) -> Result<Vec<(StoredVersion, bool)>, String> {
     let mut client = client(node);
     let listed = ask!(client.request(NodeRequest::StoredVersions), Reply::StoredVersions);
     let listed = listed.map_err(|error| format!("n{node}: {error}"))?;
@@ -134,7 +134,7 @@ fn read_replicas(run: &Run, node: usize) -> Result<Vec<(StoredVersion, bool)>, S
 
 /// Checks that every node has written a snapshot, if the run was long enough. Otherwise log
 /// compaction has not been tested under faults.
-pub fn check_compaction(run: &Run) {
+pub fn check_compaction(run: &ChaosRun) {
     let compacted = run.events().compacted.clone();
     run.events()
         .counts
@@ -147,7 +147,7 @@ pub fn check_compaction(run: &Run) {
 }
 
 /// Checks the logs for panics. No thread may panic, even if its process survives.
-pub fn check_logs(run: &Run) {
+pub fn check_logs(run: &ChaosRun) {
     for node in 0..=NODES {
         let log = std::fs::read(run.dir.join(format!("n{node}.log"))).expect("read the log");
         let log = String::from_utf8_lossy(&log);

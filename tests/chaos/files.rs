@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use test_checkers::history::{CatalogVersion, Histories};
 use test_checkers::linearizability::Verdict;
 
-use crate::run::{RETRY_DELAY, Run, client, random_node};
+use crate::run::{ChaosRun, RETRY_DELAY, client, random_node};
 
 pub const CLIENTS: u64 = 4;
 /// The number of file names in use at any time. The oldest name is replaced every [`NAME_PERIOD`].
@@ -28,7 +28,7 @@ const THINK_TIME_MAX: Duration = Duration::from_millis(300);
 const SESSION_OPERATIONS: usize = 20;
 
 pub struct Files<'a> {
-    run: &'a Run,
+    run: &'a ChaosRun,
     histories: Mutex<Histories>,
 }
 
@@ -44,7 +44,7 @@ fn random_content(rng: &mut Rng) -> Vec<u8> {
 }
 
 impl<'a> Files<'a> {
-    pub fn new(run: &'a Run) -> Files<'a> {
+    pub fn new(run: &'a ChaosRun) -> Files<'a> {
         Files { run, histories: Mutex::default() }
     }
 

@@ -18,7 +18,7 @@ use image::{Rgb, RgbImage};
 use parking_lot::Mutex;
 use test_support::{namespaces, onnx};
 
-use crate::run::{RETRY_DELAY, Run, client, random_node};
+use crate::run::{ChaosRun, RETRY_DELAY, client, random_node};
 
 const INPUTS: u32 = 1_500;
 /// The number of classes. The model predicts the brightest of this many columns.
@@ -32,7 +32,7 @@ const LISTS: u32 = 3;
 const MODEL: &str = "columns";
 
 pub struct Jobs<'a> {
-    run: &'a Run,
+    run: &'a ChaosRun,
     /// Two datasets with the same images: an uploaded dataset, and a directory that is read in
     /// place.
     datasets: [String; 2],
@@ -92,7 +92,7 @@ fn is_correct(row: &Row) -> bool {
 
 impl<'a> Jobs<'a> {
     /// Waits for the cluster, uploads the dataset and publishes the model.
-    pub fn prepare(run: &'a Run) -> Jobs<'a> {
+    pub fn prepare(run: &'a ChaosRun) -> Jobs<'a> {
         let images = run.dir.join("share/images");
         write_images(&images);
         std::os::unix::fs::symlink("images", run.dir.join("share/link")).expect("create the link");

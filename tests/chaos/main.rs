@@ -25,7 +25,7 @@ use self::files::Files;
 use self::jobs::Jobs;
 use self::machines::{Machines, NODES};
 use self::nemesis::Nemesis;
-use self::run::Run;
+use self::run::ChaosRun;
 
 #[test]
 #[ignore = "needs downloads"]
@@ -41,7 +41,7 @@ fn extended_guarantees_hold_under_random_faults() {
     let duration = Duration::from_secs(60) * env_number("MINUTES", 1);
     let dir = prepare_directory(seed);
     let Some(machines) = Machines::start(&dir) else { return };
-    let run = Arc::new(Run::new(dir, seed, duration));
+    let run = Arc::new(ChaosRun::new(dir, seed, duration));
     let handle = run.clone();
     ctrlc::set_handler(move || handle.interrupt()).expect("install the handler");
     execute(&run, machines);
@@ -69,7 +69,7 @@ fn prepare_directory(seed: u64) -> PathBuf {
 }
 
 /// Runs the workload and the nemesis, and then audits the healed cluster.
-fn execute(run: &Run, machines: Machines) {
+fn execute(run: &ChaosRun, machines: Machines) {
     let files = Files::new(run);
     let jobs = Jobs::prepare(run);
     let mut nemesis = Nemesis::new(run, machines);

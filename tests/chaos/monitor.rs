@@ -7,13 +7,13 @@ use dlc_client::{Client, ClientError, ask};
 use dlc_protocol::Counter;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, ReadRequest, Reply, Role};
 
-use crate::run::{Run, client};
+use crate::run::{ChaosRun, client};
 
 pub const POLL_PERIOD: Duration = Duration::from_millis(500);
 
 /// Polls one node until the run ends. Each node has its own thread, because a paused node blocks
 /// its poller.
-pub fn watch(run: &Run, node: usize) {
+pub fn watch(run: &ChaosRun, node: usize) {
     let mut client = client(node);
     while !run.is_stopped() {
         // Errors are expected, and leave a gap in the timeline.
@@ -22,7 +22,7 @@ pub fn watch(run: &Run, node: usize) {
     }
 }
 
-fn poll(run: &Run, node: usize, client: &mut Client) -> Result<(), ClientError> {
+fn poll(run: &ChaosRun, node: usize, client: &mut Client) -> Result<(), ClientError> {
     let stats = ask!(client.request(ConnectionRequest::Stats), Reply::Stats)?;
     if stats.get(&Counter::LogSnapshots).is_some_and(|snapshots| *snapshots > 0) {
         run.events().compacted.insert(node);

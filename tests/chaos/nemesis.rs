@@ -9,7 +9,7 @@ use test_support::namespaces::{addr, set_filter, set_qdisc};
 use test_support::{FreezeGuard, Process};
 
 use crate::machines::{Machines, NODES, STORAGE_NODES, WORKERS};
-use crate::run::{FaultRecord, Run, random_node};
+use crate::run::{ChaosRun, FaultRecord, random_node};
 use crate::{audit, resources};
 
 /// The duration of a *storm*, a period of overlapping faults after which the cluster must recover.
@@ -94,7 +94,7 @@ struct Fault {
 }
 
 pub struct Nemesis<'a> {
-    run: &'a Run,
+    run: &'a ChaosRun,
     /// The faults in effect. Dropped before `machines`, so that no process is stuck on a frozen
     /// disk.
     active: Vec<Fault>,
@@ -106,7 +106,7 @@ pub struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    pub fn new(run: &'a Run, machines: Machines) -> Nemesis<'a> {
+    pub fn new(run: &'a ChaosRun, machines: Machines) -> Nemesis<'a> {
         let sampler = resources::Sampler::default();
         Nemesis { run, active: Vec::new(), machines, rng: run.rng(0), deck: Vec::new(), sampler }
     }

@@ -9,7 +9,7 @@ use dlc_protocol::types::Time;
 
 use crate::machines::Machines;
 use crate::nemesis::LONG_LIVED;
-use crate::run::Run;
+use crate::run::ChaosRun;
 
 const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
 /// The shortest run that is checked for leaks. A shorter run is still warming up when it ends.
@@ -44,7 +44,7 @@ pub struct Sampler {
 
 impl Sampler {
     /// Samples each of `nodes` that is running, at most once per [`SAMPLE_PERIOD`].
-    pub fn poll(&mut self, run: &Run, machines: &mut Machines, nodes: &[usize]) {
+    pub fn poll(&mut self, run: &ChaosRun, machines: &mut Machines, nodes: &[usize]) {
         let at = run.now();
         if at < self.next {
             return;
@@ -73,13 +73,13 @@ fn measure(pid: u32, disk: &Path) -> Option<[f64; 4]> {
 }
 
 /// Returns the time from which the long-lived nodes keep running, unless the run is too short.
-pub fn steady_since(run: &Run) -> Option<Time> {
+pub fn steady_since(run: &ChaosRun) -> Option<Time> {
     (run.duration >= DURATION_MIN).then(|| Time(0) + run.duration / 3)
 }
 
 /// Checks the nodes in [`LONG_LIVED`] for leaks, by comparing their median use of each resource in
 /// the second and last quarters of the time since [`steady_since`].
-pub fn check_growth(run: &Run) {
+pub fn check_growth(run: &ChaosRun) {
     let Some(start) = steady_since(run) else { return };
     let quarter = (Time(0) + run.duration).since(start) / 4;
     for node in LONG_LIVED {
@@ -94,7 +94,7 @@ pub fn check_growth(run: &Run) {
     }
 }
 
-fn median(run: &Run, node: usize, resource: usize, period: Range<Time>) -> f64 {
+fn median(run: &ChaosRun, node: usize, resource: usize, period: Range<Time>) -> f64 {
     let events = run.events();
     let samples =
         events.samples.iter().filter(|sample| sample.node == node && period.contains(&sample.at));

@@ -19,7 +19,7 @@ const RECOVERY_TIME_MAX: Duration = Duration::from_secs(180);
 /// The pause before a client's next attempt.
 pub const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-pub struct Run {
+pub struct ChaosRun {
     /// The directory with the disk images, the logs and the timeline.
     pub dir: PathBuf,
     pub seed: u64,
@@ -61,7 +61,7 @@ pub struct FaultRecord {
 }
 
 /// Stops the clients when it is dropped.
-pub struct StopGuard<'a>(&'a Run);
+pub struct StopGuard<'a>(&'a ChaosRun);
 
 impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
@@ -69,9 +69,9 @@ impl Drop for StopGuard<'_> {
     }
 }
 
-impl Run {
-    pub fn new(dir: PathBuf, seed: u64, duration: Duration) -> Run {
-        Run {
+impl ChaosRun {
+    pub fn new(dir: PathBuf, seed: u64, duration: Duration) -> ChaosRun {
+        ChaosRun {
             dir,
             seed,
             duration,

@@ -6,7 +6,7 @@ use crate::machines::NODES;
 use crate::monitor::POLL_PERIOD;
 use crate::nemesis::Kind;
 use crate::resources::RESOURCES;
-use crate::run::{Events, Run};
+use crate::run::{ChaosRun, Events};
 
 /// Matplotlib's `tab10` with navy and olive: one color per kind of fault, and in the charts one per node.
 const COLORS: [&str; 12] = [
@@ -42,7 +42,7 @@ fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }
 
-pub fn render(run: &Run) -> String {
+pub fn render(run: &ChaosRun) -> String {
     let summary = escape(&run.summary().join("\n"));
     let events = run.events();
     let total = seconds(run.now());

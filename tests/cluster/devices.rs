@@ -47,14 +47,14 @@ fn start(cluster: &mut Cluster, dir: &Path, name: &str, configure: impl FnOnce(&
 }
 
 /// The results and messages of an embedding job on one node.
-struct Run {
+struct JobOutput {
     embeddings: Vec<f64>,
     stderr: String,
     status: String,
 }
 
 /// Embeds the images of `inputs` on a new cluster with one node.
-fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> Run {
+fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> JobOutput {
     let dir = inputs.join(name);
     fs::create_dir(&dir).unwrap();
     let mut cluster = Cluster::without_models(&dir);
@@ -66,10 +66,10 @@ fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> Run {
     let embedding = |line| serde_json::from_str::<Value>(line).unwrap()["embedding"].take();
     let values = |line| serde_json::from_value::<Vec<f64>>(embedding(line)).expect(&output.stderr);
     let embeddings = output.stdout.lines().flat_map(values).collect();
-    Run { embeddings, stderr: output.stderr, status: cluster.ok(name, &["status"]) }
+    JobOutput { embeddings, stderr: output.stderr, status: cluster.ok(name, &["status"]) }
 }
 
-fn assert_same_rows(actual: &Run, expected: &Run) {
+fn assert_same_rows(actual: &JobOutput, expected: &JobOutput) {
     assert_eq!(actual.embeddings.len(), 4 * IMAGES, "{}", actual.stderr);
     let mut pairs = actual.embeddings.iter().zip(&expected.embeddings);
     assert!(pairs.all(|(actual, expected)| (actual - expected).abs() < 1e-3));

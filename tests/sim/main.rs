@@ -76,8 +76,8 @@ const STEPS: u64 = 30;
 /// Coverage counters of one or more runs, keyed by group and name.
 type Counts = BTreeMap<(&'static str, &'static str), u64>;
 
-/// The result of one run.
-struct RunReport {
+/// The result of one seed.
+struct SeedReport {
     hash: u64,
     /// Number of events inside the crash window of the scenario in [`crash_points`].
     steps: u64,
@@ -90,7 +90,7 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_string()
 }
 
-fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>) -> RunReport {
+fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>) -> SeedReport {
     failpoints::activate(failpoint);
     let mut sim = Sim::new(seed, step, verbose);
     if step.is_none() {
@@ -108,7 +108,7 @@ fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>
     }
     let mut counts = std::mem::take(&mut sim.checker.counters);
     counts.insert(("simulator", "events"), sim.handled);
-    RunReport { hash: sim.trace.hash(), steps: sim.steps, violation: sim.violation.take(), counts }
+    SeedReport { hash: sim.trace.hash(), steps: sim.steps, violation: sim.violation.take(), counts }
 }
 
 fn print_counts(counts: &Counts) {
@@ -118,7 +118,7 @@ fn print_counts(counts: &Counts) {
 }
 
 /// Runs a seed twice, and reports a determinism violation if the traces differ.
-fn run_twice(seed: u64, failpoint: Option<Failpoint>) -> RunReport {
+fn run_twice(seed: u64, failpoint: Option<Failpoint>) -> SeedReport {
     let mut first = run(seed, None, false, failpoint);
     let second = run(seed, None, false, failpoint);
     if first.hash != second.hash && first.violation.is_none() {

@@ -32,7 +32,7 @@ struct GpuCluster {
 }
 
 /// The measurements of one job.
-struct Run {
+struct Measurements {
     /// Rows per second, from the command to the complete table.
     rate: f64,
     /// Rows per second, from the submission to the last row. After that, all workers encode their
@@ -70,7 +70,7 @@ impl GpuCluster {
     }
 
     /// Runs a job over about this many `rows`, in a directory with this `name`.
-    fn run(&self, name: &str, rows: usize) -> Run {
+    fn run(&self, name: &str, rows: usize) -> Measurements {
         let directory = self.share.join(name);
         fs::create_dir(&directory).expect("create the directory");
         let shards = rows / SHARD_ROWS;
@@ -97,7 +97,7 @@ impl GpuCluster {
         let seconds = started.elapsed().as_secs_f64();
         let mut stats = self.cluster.json(COORDINATOR, &["job_stats"]);
         let stats = stats["jobs"].as_array_mut().and_then(Vec::pop).expect("a job");
-        let run = Run {
+        let run = Measurements {
             rate: rows / seconds,
             job_rate: stats["rate_total"].as_f64().expect("a rate"),
             coordinator_micros: (coordinator.cpu_time() - time_before).as_secs_f64() * 1e6 / rows,

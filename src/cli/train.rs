@@ -1,8 +1,8 @@
 //! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
 //!
 //! An ordinary job computes the backbone's embeddings of all images. The client then fits a linear
-//! head to them, which takes seconds, and *publishes* it with the backbone's weights: it stores
-//! both in the cluster as the model NAME.
+//! head to them, which takes seconds, and publishes it with the backbone's weights as the model
+//! NAME.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
-use dlc_client::registry::probes::{find_backbone, is_taken, publish};
-use dlc_client::registry::saved_probes;
+use dlc_client::registry::linear_probes::{find_backbone, is_taken, publish};
+use dlc_client::registry::saved_linear_probes;
 use dlc_client::{Client, ClientError, ErrorKind};
+use dlc_evaluation::linear_probe::{self, Example, Examples, FOLDS, mislabeled};
 use dlc_evaluation::metrics::Evaluation;
-use dlc_evaluation::probe::{self, Example, Examples, FOLDS, mislabeled};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::JobSpec;
@@ -37,9 +37,9 @@ use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files
 /// probe, and stores it in the cluster as the model `name`.
 ///
 /// # Errors
-/// The name is invalid or taken, the user declines to replace a probe, there are too few examples,
-/// or inference or publishing fails.
-pub(crate) fn train_probe(
+/// The name is invalid or taken, the user declines to replace a linear probe, there are too few
+/// examples, or inference or publishing fails.
+pub(crate) fn train_linear_probe(
     client: &mut Client,
     name: &str,
     folder: &str,
@@ -48,9 +48,9 @@ pub(crate) fn train_probe(
 ) -> Result<CommandOutput, CommandError> {
     let name = &ModelName::for_user_model(name)?;
     if caller.node == NodeKind::Temporary {
-        // The node ends with this command, so only the copy of the probe in the user's data
+        // The node ends with this command, so only the copy of the linear probe in the user's data
         // directory will remain.
-        saved_probes::check_writable()?;
+        saved_linear_probes::check_writable()?;
     }
     // The classes that must still have examples once the images are embedded.
     let mut expected = BTreeSet::new();
@@ -75,8 +75,15 @@ pub(crate) fn train_probe(
     // The embeddings are an intermediate result, which would otherwise stay replicated in SDFS.
     files::delete(client, &FileName::for_job_results(job))?;
     let examples = Examples::new(folder, images, &expected)?;
-    let evaluation = probe::validate(&examples)?;
-    publish(client, name, folder, backbone, examples.classes.clone(), probe::fit(&examples))?;
+    let evaluation = linear_probe::validate(&examples)?;
+    publish(
+        client,
+        name,
+        folder,
+        backbone,
+        examples.classes.clone(),
+        linear_probe::fit(&examples),
+    )?;
     describe(name, &examples, evaluation, started.elapsed().as_secs_f64())
 }
 
@@ -173,8 +180,8 @@ fn read_examples(
 
 /// Asks whether to replace the linear probe `name`.
 ///
-/// If standard input is empty, as in a script, the probe is replaced without confirmation. On a
-/// terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.
+/// If standard input is empty, as in a script, the linear probe is replaced without confirmation.
+/// On a terminal, an empty answer comes from Ctrl-D or Ctrl-C, and declines.
 fn confirm_replacement(
     name: &ModelName,
     prompt: &mut dyn FnMut(&str) -> String,

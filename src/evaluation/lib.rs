@@ -8,14 +8,14 @@
 //! | [`detection`] | COCO's mean average precision (mAP) |
 //! | [`report`] | the HTML page of `evaluate --report` and `infer --report` |
 //! | [`tile`] | draws one row, for a report or for a job's page |
-//! | [`probe`] | fits a linear probe to labelled embeddings, and validates it |
+//! | [`linear_probe`] | fits a linear probe to labelled embeddings, and validates it |
 //! | `spelling` | finds the label that a user has probably meant |
 
 pub mod classification;
 pub mod detection;
 mod job;
+pub mod linear_probe;
 pub mod metrics;
-pub mod probe;
 pub mod report;
 mod spelling;
 #[cfg(test)]

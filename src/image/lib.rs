@@ -1,5 +1,4 @@
-//! Decodes image files, and preprocesses them for models. A *view* is an image, or a region of it,
-//! after it has been resized, cropped and padded to a model's input.
+//! Decodes image files, and preprocesses them for models.
 //!
 //! ```text
 //! file ── decode ──► DecodedImage ── view(region, input) ──► View ── Normalization ──► floats
@@ -66,7 +65,7 @@ pub use self::permit::revoke_permits;
 pub use self::pixels::{DecodedImage, Warning};
 pub use self::plan::Plan;
 pub use self::steps::{
-    Extent, Filter, Formula, PassOrder, Rounding, Scaling, Side, Step, Window, WindowEnd,
+    AxisOrder, Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window, WindowEnd,
 };
 pub use self::view::View;
 

@@ -3,14 +3,11 @@
 //!
 //! Only what survives the crop is resized, and only the result is rotated. That yields the same
 //! pixels as rotating, resizing and cropping the whole image.
-//!
-//! An image is *upright* once its EXIF orientation has been applied. *Taps* are the source pixels
-//! and weights that make up one output pixel.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
-use dlc_resize::{Axis, FilterType, FirstPass, Size, Tap};
+use dlc_resize::{Axis, FilterType, FirstAxis, Size, Tap};
 use image::DynamicImage;
 use image::metadata::Orientation;
 
@@ -162,8 +159,8 @@ impl Resampling {
     ) -> Result<DynamicImage, ImageError> {
         let size = (self.columns.count(), self.rows.count());
         let mut content = if self.stage.resamples() {
-            // Reserve memory for the intermediate image between the two passes. For a source of 1 x
-            // 65,535 pixels, it is far larger than both the source and the result.
+            // Reserve memory for the intermediate image between the resizes of the two axes. For a
+            // source of 1 x 65,535 pixels, it is far larger than both the source and the result.
             let area = |width: u32, height: u32| u64::from(width) * u64::from(height);
             let pixels = area(size.0, image.height().max(size.1)).max(area(image.width(), size.1));
             let _permit =
@@ -184,17 +181,17 @@ impl Resampling {
 
     /// Returns which axis of the stored image is resized first.
     ///
-    /// The order of the two passes affects the result: even rounding alone changes a confidence of
-    /// ViT by 0.02. So the passes run in the order that they would have on the upright image.
-    fn first_pass(&self) -> FirstPass {
+    /// The order of the two axes affects the result: even rounding alone changes a confidence of
+    /// ViT by 0.02. So the axes are resized in the order that they would have on the upright image.
+    fn first_axis(&self) -> FirstAxis {
         let (is_transposed, ..) = decompose_orientation(self.orientation);
         match (self.stage.is_height_first, is_transposed) {
-            (false, false) | (true, true) => FirstPass::Horizontal,
-            (true, false) | (false, true) => FirstPass::Vertical,
+            (false, false) | (true, true) => FirstAxis::Horizontal,
+            (true, false) | (false, true) => FirstAxis::Vertical,
         }
     }
 
-    /// Resizes `image` with a filter of `fast_image_resize`, in one pass per axis.
+    /// Resizes `image` with a filter of `fast_image_resize`, one axis at a time.
     fn convolve(
         &self,
         image: &DynamicImage,
@@ -204,7 +201,7 @@ impl Resampling {
             let Span { start, length } = axis.span();
             Axis { start, length, count: axis.count(), support: axis.needed() }
         });
-        let pixels = dlc_resize::resize(&borrow(image), &axes, filter, self.first_pass());
+        let pixels = dlc_resize::resize(&borrow(image), &axes, filter, self.first_axis());
         let pixels = pixels.map_err(|error| ImageError::ResizeFailed(error.to_string()))?;
         Ok(with_pixels(image, (self.columns.count(), self.rows.count()), pixels))
     }
@@ -215,7 +212,7 @@ impl Resampling {
         let [columns, rows] = [self.columns, self.rows].map(|axis| axis.taps(&self.stage));
         let source = borrow(image);
         let pixels = if is_fixed_point(self.stage.filter) {
-            dlc_resize::apply_taps_in_fixed_point(&source, &columns, &rows, self.first_pass())
+            dlc_resize::apply_taps_in_fixed_point(&source, &columns, &rows, self.first_axis())
         } else {
             dlc_resize::apply_taps(&source, &columns, &rows)
         };

@@ -1,8 +1,7 @@
 //! The workloads that `node` runs when it is started as a sandbox, and their resource limits.
 //!
 //! To isolate untrusted models and images, the program starts itself again as a confined
-//! subprocess. An argument names the *workload*, which is what that subprocess does. A *warm-up*
-//! is a model's first run, on synthetic images.
+//! subprocess. An argument names the workload.
 //!
 //! | workload | first request | later requests | limits |
 //! |---|---|---|---|
@@ -54,7 +53,7 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
         [SANDBOX_FLAG, raw_runner::WORKLOAD] => raw_runner::serve(),
         [SANDBOX_FLAG, EXPORTER_WORKLOAD, ..] => exec_exporter(),
-        [SANDBOX_FLAG, open_gpu::PROBE_WORKLOAD, gpu] => open_gpu::serve_probe(gpu),
+        [SANDBOX_FLAG, open_gpu::GPU_PROBE_WORKLOAD, gpu] => open_gpu::serve_gpu_probe(gpu),
         [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
             gpu::cuda::list().map(drop).map_err(io::Error::other)
         }

@@ -1,9 +1,5 @@
 //! Runs the models on the tiles and crops of some images, in short steps.
 //!
-//! A *region* is a tile, or the crop of a detected box. Its *view* is its pixels, resized to the
-//! model's input, and its *outcome* is its result or error. A *runner* is a sandboxed subprocess
-//! that executes a model.
-//!
 //! A step fills one batch for each runner, with the regions of as many images as that takes. An
 //! image is decoded at its full size only when its turn has come, so few are in memory at once.
 
@@ -17,7 +13,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_util::compute_threads;
 
 use crate::decoder;
-use crate::model::{BatchError, FailedBatch, LoadedModel, RowSize, RowSpec, RunContext};
+use crate::model::{BatchError, FailedBatch, LoadedModel, PassContext, RowSize, RowSpec};
 use crate::region_input::{RegionInput, RegionKind};
 
 /// The target duration of a step, which computes one batch of tiles or crops per model subprocess.
@@ -28,11 +24,11 @@ const STEP_TIME_TARGET: Duration = Duration::from_millis(250);
 /// fill a batch of tiles or crops.
 const OPEN_BYTES_MAX: usize = 256 << 20;
 
-/// Runs the models on the tiles and box crops (*regions*) of one batch of images.
+/// Runs the models on the regions of one batch of images.
 pub(crate) struct Regions<'a> {
     model: &'a LoadedModel,
     spec: &'a RowSpec,
-    context: RunContext<'a>,
+    context: PassContext<'a>,
     /// The images by index, except those that are in `failed_batches`.
     pub(crate) inputs: BTreeMap<u32, Box<RegionInput>>,
     pub(crate) failed_batches: Vec<FailedBatch>,
@@ -55,12 +51,12 @@ impl<'a> Regions<'a> {
     pub(crate) fn new(
         model: &'a LoadedModel,
         spec: &'a RowSpec,
-        context: RunContext<'a>,
+        context: PassContext<'a>,
     ) -> Regions<'a> {
         Regions {
             model,
             spec,
-            context: RunContext { row_size: RowSize::Limited, ..context },
+            context: PassContext { row_size: RowSize::Limited, ..context },
             inputs: BTreeMap::new(),
             failed_batches: Vec::new(),
             cutting: Duration::ZERO,
@@ -197,7 +193,7 @@ fn run_on_all_runners(
     model: &LoadedModel,
     views: &[Arc<View>],
     spec: &RowSpec,
-    context: RunContext,
+    context: PassContext,
 ) -> Result<Vec<Outcome>, BatchError> {
     let size = views.len().div_ceil(model.backend.placement().runners).max(1);
     let mut batches = views.chunks(size);

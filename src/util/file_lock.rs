@@ -1,4 +1,4 @@
-//! Locks between processes: `flock`, or a lease on file systems without it.
+//! Locks between processes: `flock`, or an expiring lock file on file systems without it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -11,9 +11,9 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use crate::links::{self, Opening};
 
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
-/// Time after its last renewal at which a lease file, the substitute for `flock`, expires. It
-/// allows for clock skew, and for the attribute caching of network file systems.
-const LEASE_TIME: Duration = Duration::from_secs(90);
+/// Time after its last renewal at which an [`ExpiringLock`] expires. It allows for clock skew, and
+/// for the attribute caching of network file systems.
+const EXPIRY_TIME: Duration = Duration::from_secs(90);
 
 /// An exclusive lock between processes, which is released on drop or when the process ends.
 ///
@@ -22,7 +22,7 @@ const LEASE_TIME: Duration = Duration::from_secs(90);
 #[derive(Debug)]
 pub struct FileLock {
     file: File,
-    _lease: Option<Lease>,
+    _expiring: Option<ExpiringLock>,
 }
 
 impl FileLock {
@@ -37,7 +37,7 @@ impl FileLock {
         let file = open(path)?;
         let codes = [libc::ENOSYS, libc::ENOLCK, libc::EOPNOTSUPP, libc::EPERM].map(Some);
         match file.try_lock() {
-            Ok(()) => Ok(Some(FileLock { file, _lease: None })),
+            Ok(()) => Ok(Some(FileLock { file, _expiring: None })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) if codes.contains(&error.raw_os_error()) => {
                 Err(io::Error::new(ErrorKind::Unsupported, "the file system has no locks (flock)"))
@@ -46,23 +46,22 @@ impl FileLock {
         }
     }
 
-    /// Locks the file `path` like [`FileLock::try_new`], but falls back to a lease file if the file
-    /// system has no locks.
+    /// Locks the file `path` like [`FileLock::try_new`], but falls back to an expiring lock if the
+    /// file system has no locks.
     ///
-    /// A process that is paused for long loses its lease without noticing, so use this function
-    /// only for work that can be repeated. All machines must mount the file system with the same
-    /// locking support, because a lock and a lease do not exclude each other.
+    /// A process that is paused for long loses its expiring lock without noticing, so use this
+    /// function only for work that can be repeated. All machines must mount the file system with
+    /// the same locking support, because `flock` and an expiring lock do not exclude each other.
     ///
     /// # Errors
     ///
-    /// Fails if the lock file, the lease file or the thread that renews the lease cannot be
-    /// created.
-    pub fn try_new_or_lease(path: &Path) -> io::Result<Option<FileLock>> {
+    /// Fails if a file, or the thread that renews the expiring lock, cannot be created.
+    pub fn try_new_or_expiring(path: &Path) -> io::Result<Option<FileLock>> {
         match FileLock::try_new(path) {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 let file = open(path)?;
-                let lease = Lease::try_new(path.with_extension("lease"))?;
-                Ok(lease.map(|lease| FileLock { file, _lease: Some(lease) }))
+                let lock = ExpiringLock::try_new(path.with_extension("lease"))?;
+                Ok(lock.map(|lock| FileLock { file, _expiring: Some(lock) }))
             }
             result => result,
         }
@@ -81,25 +80,25 @@ impl Drop for FileLock {
 
 /// A substitute for `flock`: an exclusively created file, whose modification time a thread renews.
 #[derive(Debug)]
-struct Lease {
+struct ExpiringLock {
     path: PathBuf,
-    /// The inode number of the lease file. The renewal thread keeps the file open, so no other file
-    /// can get this number.
+    /// The inode number of the file. The renewal thread keeps the file open, so no other file can
+    /// get this number.
     inode: u64,
     /// The stop signal of the renewal thread, which exits when this sender is dropped.
     _renewal: Sender<()>,
 }
 
-impl Lease {
-    /// Acquires the lease file `path`. Returns `None` if another holder's lease has not expired.
-    fn try_new(path: PathBuf) -> io::Result<Option<Lease>> {
+impl ExpiringLock {
+    /// Acquires the lock file `path`. Returns `None` if another holder's lock has not expired.
+    fn try_new(path: PathBuf) -> io::Result<Option<ExpiringLock>> {
         let renewed = path.metadata().and_then(|metadata| metadata.modified());
         match renewed.map(|time| time.elapsed()) {
-            Ok(Ok(age)) if age > LEASE_TIME => {
+            Ok(Ok(age)) if age > EXPIRY_TIME => {
                 let _ = fs::remove_file(&path);
             }
             // The modification time is in the future, because the holder's clock is ahead. Reset
-            // it, so that the lease of a dead holder expires on time by this machine's clock.
+            // it, so that the lock of a dead holder expires on time by this machine's clock.
             Ok(Err(_)) => {
                 let file = links::open_for_writing(&path, Opening::Existing);
                 let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
@@ -111,19 +110,19 @@ impl Lease {
             file => file?,
         };
         let (_renewal, dropped) = bounded(0);
-        let lease = Lease { path, inode: file.metadata()?.ino(), _renewal };
+        let lock = ExpiringLock { path, inode: file.metadata()?.ino(), _renewal };
         std::thread::Builder::new().name("lease".into()).spawn(move || {
             while dropped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 let _ = file.set_modified(SystemTime::now());
             }
         })?;
-        Ok(Some(lease))
+        Ok(Some(lock))
     }
 }
 
-impl Drop for Lease {
+impl Drop for ExpiringLock {
     fn drop(&mut self) {
-        // After a long pause of this process, the file may belong to the next holder of the lease.
+        // After a long pause of this process, the file may belong to the next holder of the lock.
         if self.path.metadata().is_ok_and(|metadata| metadata.ino() == self.inode) {
             let _ = fs::remove_file(&self.path);
         }
@@ -146,39 +145,39 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_has_one_holder_until_it_is_dropped_or_expires() {
+    fn an_expiring_lock_has_one_holder_until_it_is_dropped_or_expires() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
-        let lease = || Lease::try_new(path.clone()).unwrap();
-        let first = lease().expect("free");
-        assert!(lease().is_none());
+        let lock = || ExpiringLock::try_new(path.clone()).unwrap();
+        let first = lock().expect("free");
+        assert!(lock().is_none());
         drop(first);
-        assert!(lease().is_some());
+        assert!(lock().is_some());
         let abandoned = File::create_new(&path).unwrap();
-        assert!(lease().is_none());
-        abandoned.set_modified(SystemTime::now() - 2 * LEASE_TIME).unwrap();
-        assert!(lease().is_some());
+        assert!(lock().is_none());
+        abandoned.set_modified(SystemTime::now() - 2 * EXPIRY_TIME).unwrap();
+        assert!(lock().is_some());
     }
 
     #[test]
-    fn a_lease_that_is_dated_ahead_ages_from_now_on() {
+    fn an_expiring_lock_that_is_dated_ahead_ages_from_now_on() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
         let abandoned = File::create_new(&path).unwrap();
         abandoned.set_modified(SystemTime::now() + Duration::from_secs(3_600)).unwrap();
-        assert!(Lease::try_new(path.clone()).unwrap().is_none(), "its holder may be alive");
+        assert!(ExpiringLock::try_new(path.clone()).unwrap().is_none(), "its holder may be alive");
         assert!(path.metadata().unwrap().modified().unwrap() <= SystemTime::now());
     }
 
     #[test]
-    fn a_holder_that_has_lost_its_lease_leaves_the_next_one_alone() {
+    fn a_holder_that_has_lost_its_lock_leaves_the_next_one_alone() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
-        let lease = || Lease::try_new(path.clone()).unwrap();
-        let paused = lease().expect("free");
+        let lock = || ExpiringLock::try_new(path.clone()).unwrap();
+        let paused = lock().expect("free");
         fs::remove_file(&path).unwrap();
-        let _next = lease().expect("free");
+        let _next = lock().expect("free");
         drop(paused);
-        assert!(lease().is_none());
+        assert!(lock().is_none());
     }
 }

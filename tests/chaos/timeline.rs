@@ -7,7 +7,7 @@ use crate::machines::NODES;
 use crate::monitor::POLL_PERIOD;
 use crate::nemesis::Kind;
 use crate::resources::RESOURCES;
-use crate::run::{Events, Run};
+use crate::run::{ChaosRun, Events};
 
 /// Matplotlib's `tab10` with navy and olive: one color per kind of fault, and in the charts one per node.
 const COLORS: [&str; 12] = [
@@ -88,7 +88,7 @@ fn color_of(kind: Kind) -> &'static str {
     COLORS[kind as usize]
 }
 
-pub fn render(run: &Run) -> String {
+pub fn render(run: &ChaosRun) -> String {
     let summary = run.summary().join("\n");
     let events = run.events();
     let total = seconds(run.now());

@@ -64,7 +64,7 @@ pub(crate) struct Bfloat16Model {
     /// CPU time for the largest image, as the warm-up predicts it. That includes the compilation
     /// that each new shape needs.
     image_time: Duration,
-    /// The first error of a run, which all later requests get too.
+    /// The first error of a pass, which all later requests get too.
     failure: OnceLock<BackendError>,
 }
 
@@ -89,7 +89,7 @@ impl Bfloat16Model {
 
         let bytes_before = process_memory("RssAnon:");
         let started = process_cpu_time();
-        let signature = Signature::probe(&session, input, normalization, &graph)?;
+        let signature = Signature::discover(&session, input, normalization, &graph)?;
         let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
         let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
         // The limits must allow for the largest input.
@@ -157,8 +157,8 @@ fn compile(file: &[u8], options: &RunnerOptions) -> Result<Session, BackendError
     Ok(session)
 }
 
-/// Returns the maximum number of images per batch. Returns `None` if the graph declares batches
-/// but cannot compute them, so that a run of `session` may have failed.
+/// Returns the maximum number of images per batch. Returns `None` if the graph declares batches but
+/// cannot compute them, so that a pass of `session` may have failed.
 fn choose_batch_size(
     session: &Session,
     signature: &Signature,

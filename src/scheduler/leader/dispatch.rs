@@ -154,8 +154,8 @@ impl Dispatch<'_> {
             // The coordinator locates any parameter file just before it sends the assignment.
             parameters: None,
             lease: active.take_lease_update(&mut ctx, node),
-            control: active.choose_canary(&ctx, node, &inputs),
-            controls_wanted: active.source().canaries_wanted(now, job) as u8,
+            canary: active.choose_canary(&ctx, node, &inputs),
+            canaries_wanted: active.source().canaries_wanted(now, job) as u8,
             inputs,
             hold: if job.logs_rows() { None } else { Some(hold) },
             upcoming,

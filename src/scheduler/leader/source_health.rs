@@ -11,13 +11,13 @@ use std::time::Duration;
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::input_set::InputSet;
 use dlc_protocol::listing::Access;
-use dlc_protocol::scheduler::{ControlInput, TaskReport};
+use dlc_protocol::scheduler::{Canary, TaskReport};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use super::blame::{Evidence, RETRY_INTERVAL};
 use super::nodes::{Nodes, WorkerRecord};
 use super::task::AssignedTask;
-use crate::state::{CONTROLS_MAX, Job};
+use crate::state::{CANARIES_MAX, Job};
 
 /// How often a job gets a newer canary. Inputs may be deleted soon after they were read.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ impl SourceHealth {
     /// Returns how many more canaries `job` needs. A new job takes all of them at once, so that one
     /// deleted file does not look like an outage. After that they are renewed one at a time.
     pub(crate) fn canaries_wanted(&self, now: Time, job: &Job) -> usize {
-        (CONTROLS_MAX - job.controls.len()).max((self.renew_at <= now).into())
+        (CANARIES_MAX - job.canaries.len()).max((self.renew_at <= now).into())
     }
 
     /// Returns as many of the `offered` canaries as `job` needs.
@@ -86,8 +86,8 @@ impl SourceHealth {
         &mut self,
         now: Time,
         job: &Job,
-        offered: &[ControlInput],
-    ) -> Vec<ControlInput> {
+        offered: &[Canary],
+    ) -> Vec<Canary> {
         let taken = Vec::from_iter(offered.iter().take(self.canaries_wanted(now, job)).cloned());
         if !taken.is_empty() {
             self.renew_at = now + RENEWAL_INTERVAL;
@@ -100,10 +100,10 @@ impl SourceHealth {
         &self,
         job: &'a Job,
         inputs: &InputSet,
-    ) -> Option<&'a ControlInput> {
+    ) -> Option<&'a Canary> {
         // A canary can be among the inputs if its row was lost, and must be computed again.
         let others =
-            Vec::from_iter(job.controls.iter().filter(|canary| !inputs.contains(&canary.index)));
+            Vec::from_iter(job.canaries.iter().filter(|canary| !inputs.contains(&canary.index)));
         Some(others[self.canary_failures.checked_rem(others.len())?])
     }
 
@@ -137,11 +137,11 @@ impl SourceHealth {
         }
 
         // Only the canary counts. The node may have had another input in memory during an outage.
-        if reads.has_read_control || blames_inputs {
+        if reads.has_read_canary || blames_inputs {
             return Evidence::SourceWorks;
         }
         self.canary_failures += usize::from(task.has_canary());
-        if job.controls.is_empty() && !reads.has_read {
+        if job.canaries.is_empty() && !reads.has_read {
             Evidence::NeverRead
         } else {
             Evidence::Inconclusive

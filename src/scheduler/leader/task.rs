@@ -35,7 +35,7 @@ impl AssignedTask {
     pub(crate) fn new(now: Time, assignment: &Assignment, idle: StageTimes) -> AssignedTask {
         let Assignment { id, job, token, ref inputs, .. } = *assignment;
         AssignedTask {
-            has_canary: assignment.control.is_some(),
+            has_canary: assignment.canary.is_some(),
             idle,
             unconfirmed: Some((assignment.clone(), Retransmitter::at(now + RESEND_INTERVAL))),
             ..AssignedTask::adopt(now, RunningTask { id, job, inputs: inputs.clone() }, token)

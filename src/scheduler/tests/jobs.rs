@@ -27,7 +27,7 @@ fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedT
         stages: Default::default(),
         warnings: Default::default(),
         rows: rows.into_iter().map(|(input, outcome)| (input, LoggedRow::Small(outcome))).collect(),
-        controls: Vec::new(),
+        canaries: Vec::new(),
         held: HeldByTask::default(),
     }
 }

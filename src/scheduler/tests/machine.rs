@@ -11,7 +11,7 @@ use dlc_protocol::input_set::InputSet;
 use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{
-    AccessFault, InspectionReply, InspectionRequest, LeaseStamp, MarkerId, Observation, RunId,
+    AccessFault, InspectionReply, InspectionRequest, TableLeaseStamp, MarkerId, Observation, RunId,
     Sight, WriterActivity, WriterStatus,
 };
 use dlc_protocol::results::Row;
@@ -123,7 +123,7 @@ impl Disk {
         };
         let renewals = if is_shared { 9 } else { 8 };
         let lease =
-            has_lease.then(|| LeaseStamp { run: request.run.to_string(), epoch: 1, renewals });
+            has_lease.then(|| TableLeaseStamp { run: request.run.to_string(), epoch: 1, renewals });
         let mut markers = self.markers.borrow_mut();
         markers.extend(request.marker.filter(|_| sight != Sight::Different));
         Observation { sight, lease, markers: markers.clone(), write_fault: None }

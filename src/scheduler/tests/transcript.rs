@@ -234,10 +234,10 @@ fn of_job(job: JobId) -> String {
 }
 
 fn describe_assignment(assignment: &Assignment) -> String {
-    let Assignment { inputs, job, lease, control, .. } = assignment;
+    let Assignment { inputs, job, lease, canary, .. } = assignment;
     let mut words = vec![format!("Assign {inputs:?}{}", of_job(*job))];
     words.extend(lease.iter().map(|update| format!("with Lease {:?}", update.inputs)));
-    words.extend(control.iter().map(|(control, _)| format!("with control {}", control.index)));
+    words.extend(canary.iter().map(|(canary, _)| format!("with canary {}", canary.index)));
     if assignment.isolates_decoder {
         words.push("decode in subprocesses".into());
     }

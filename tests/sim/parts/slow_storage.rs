@@ -1,4 +1,4 @@
-//! A writer keeps its lease, its state and the staged parts while its storage throttles.
+//! A writer keeps its table lease, its state and the staged parts while its storage throttles.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use super::dataset::{Night, images, members};
 use super::lone_writer::{Coordinator, Run};
 use super::storage::{MemoryStorage, Mishap};
 
-fn highest_lease(storage: &MemoryStorage) -> u32 {
+fn highest_table_lease(storage: &MemoryStorage) -> u32 {
     let epoch_of = |file: &DestinationFile| match file {
-        DestinationFile::Lease(epoch) => Some(*epoch),
+        DestinationFile::TableLease(epoch) => Some(*epoch),
         _ => None,
     };
     storage.files.read().keys().filter_map(epoch_of).max().expect("a lease")
@@ -24,14 +24,15 @@ fn runs_complete_under_one_lease_each_if_a_third_of_the_requests_fail() {
         let storage = MemoryStorage::new(4);
         let mut history = History::default();
         for number in 0..7 {
-            // A lease whose creation has seemed to fail is taken over, so it is acquired first.
+            // A table lease whose creation has seemed to fail is taken over, so it is acquired
+            // first.
             storage.throttle(0, seed);
             storage.plan(Mishap::None);
             let mut run = Run::new(Coordinator::new(Night::new(seed, number)));
             run.advance(2, &storage, &mut history);
             storage.throttle(30, 10 * seed + u64::from(number));
             run.complete(&storage, &mut history);
-            assert_eq!(highest_lease(&storage), u32::from(number) + 1, "seed {seed}");
+            assert_eq!(highest_table_lease(&storage), u32::from(number) + 1, "seed {seed}");
             assert!(!storage.has_staged_files(), "seed {seed}");
         }
     }
@@ -57,7 +58,7 @@ fn an_outage_at_any_step_costs_no_staged_part_and_no_second_opening() {
         assert!(matches!(run.finish(&storage), WriterActivity::Closed(Some(_))), "step {steps}");
         let reads = reads + storage.take_costs().part_reads;
         assert_eq!(reads, *healthy_reads.get_or_insert(reads), "step {steps}");
-        assert_eq!((highest_lease(&storage), storage.rows().len()), (2, 24), "step {steps}");
+        assert_eq!((highest_table_lease(&storage), storage.rows().len()), (2, 24), "step {steps}");
     }
 }
 

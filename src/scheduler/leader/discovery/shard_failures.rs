@@ -38,7 +38,7 @@ pub(super) fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>
         return Evidence::SourceWorks;
     }
     // A rerun skips unchanged files, so its witnesses may never have been readable.
-    let is_unproven = source.selection.is_repeated() && job.controls.is_empty();
+    let is_unproven = source.selection.is_repeated() && job.canaries.is_empty();
     if is_unproven || source.witnesses.iter().all(Vec::is_empty) {
         return Evidence::NeverRead;
     }
@@ -49,7 +49,7 @@ pub(super) fn evidence(job: &Job, source: &Source, failure: Option<ShardFailure>
 /// each shard once it is computed, and the first witnesses are then gone.
 pub(super) fn with_recent_witness(job: &Job, listing: &Listing) -> Source {
     let mut source = listing.source.clone();
-    let canary = job.controls.front().and_then(|canary| canary.content.locator());
+    let canary = job.canaries.front().and_then(|canary| canary.content.locator());
     if let Some(Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. }) =
         canary
         && let Some(witnesses) = &mut source.witnesses

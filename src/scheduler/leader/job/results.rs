@@ -92,7 +92,7 @@ impl ActiveJob {
         }
         if !accepted.is_empty() {
             self.runners.handle_row();
-            finished.controls = self.source.renew(now, job, &report.controls);
+            finished.canaries = self.source.renew(now, job, &report.canaries);
         }
         if !job.logs_rows() {
             finished.held.inputs = accepted;
@@ -178,7 +178,7 @@ fn finished_task(
         stages,
         warnings: Tally::default(),
         rows: Vec::new(),
-        controls: Vec::new(),
+        canaries: Vec::new(),
         held: HeldByTask { bytes: report.held_bytes, ..HeldByTask::default() },
         choice: job.choices.unrecorded(node, &report.choice),
     }

@@ -6,7 +6,7 @@ use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::held::TASK_ROW_BYTES_MAX;
 use dlc_protocol::input_set::InputSet;
 use dlc_protocol::leases::{InputRef, LeaseUpdate};
-use dlc_protocol::scheduler::{ControlInput, UpcomingJob};
+use dlc_protocol::scheduler::{Canary, UpcomingJob};
 use dlc_protocol::types::{NodeId, Time};
 
 use super::{ActiveJob, Settings};
@@ -146,7 +146,7 @@ impl ActiveJob {
         ctx: &Context,
         node: &NodeId,
         inputs: &InputSet,
-    ) -> Option<(ControlInput, Vec<NodeId>)> {
+    ) -> Option<(Canary, Vec<NodeId>)> {
         let retries = inputs.common(self.leases.failed());
         let follows_failure = self.source.is_failing(node)
             || retries.indexes().any(|input| self.retries.needs_canary(input));

@@ -9,8 +9,9 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use dlc_cli::console::StartMode;
-use dlc_cli::temporary_node::NO_LANDLOCK;
-use dlc_cli::{api, console, temporary_node};
+use dlc_cli::launch::temporary_node;
+use dlc_cli::launch::temporary_node::NO_LANDLOCK;
+use dlc_cli::{api, console};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments, parse_arguments};
 use dlc_daemon::{Daemon, ExitReason};

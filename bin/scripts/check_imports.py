@@ -50,8 +50,7 @@ class Module:
         self.lineage = [*ancestors, self]
         self.children = {}
         for _, name, body in MODULE.findall(code):
-            file = directory / f"{name}.rs"
-            child_code = body or read_code(file if file.exists() else directory / name / "mod.rs")
+            child_code = body or read_code(directory / f"{name}.rs")
             self.children[name] = Module(directory / name, child_code, self.lineage)
         self.code = MODULE.sub("", code)
         self.imports = list(imports(self.code))

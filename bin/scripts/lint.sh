@@ -18,21 +18,21 @@ check_rust() {
     RUSTDOCFLAGS="-D warnings" "$CARGO" doc "${flags[@]}" --no-deps --document-private-items
 }
 
-# Untrusted JSON must go through src/protocol/json.rs. Clippy cannot check that, because it has one
-# list of disallowed methods for all crates.
+# Untrusted JSON must go through src/protocol/encoding/json.rs. Clippy cannot check that, because it
+# has one list of disallowed methods for all crates.
 check_json_readers() {
     # These read what dlc or the administrator has written, or into a type of a small size.
     local exempt=(
-        bin/torch_runner.rs src/cli/slurm/meeting.rs src/daemon/disk/data_directory.rs
+        bin/torch_runner.rs src/cli/launch/slurm/meeting.rs src/daemon/disk/data_directory.rs
         src/import/export/{cache,confinement,shipped}.rs src/inference src/node/stored_refusal.rs
-        src/protocol/json.rs src/image/isolated.rs src/sandbox/lib.rs
+        src/protocol/encoding/json.rs src/image/isolated.rs src/sandbox/lib.rs
         src/source/shards/text_list/json.rs '*tests*'
         # This parses only in a sandbox, which limits its memory.
         src/tokenizer
     )
     ! git grep -nE 'serde_json::(from_(slice|str|reader)|Deserializer)' -- \
         'bin/*.rs' 'src/*.rs' "${exempt[@]/#/:!}" ||
-        fail "these lines parse JSON without a bound on memory" "Use dlc_protocol::json."
+        fail "these lines parse JSON without a bound on memory" "Use dlc_protocol::encoding::json."
 }
 
 check_browser_code() {

@@ -5,11 +5,11 @@
 use clap::{CommandFactory as _, Parser};
 use dlc_protocol::types::{FileName, JobId};
 
-use crate::arguments::{dataset, positive};
-use crate::embed_text::EmbedTextArguments;
-use crate::infer::{InferArguments, UsageError};
-use crate::predictor::PackArguments;
-use crate::{mistakes, retired};
+use crate::jobs::infer::{InferArguments, UsageError};
+use crate::local::embed_text::EmbedTextArguments;
+use crate::local::predictor::PackArguments;
+use crate::syntax::arguments::{dataset, positive};
+use crate::syntax::{mistakes, retired};
 
 /// The sections of `help`, each with the name of its first command.
 const HELP_SECTIONS: [(&str, &str); 6] = [

@@ -24,9 +24,10 @@ use rustyline::{
     ColorMode, Config, Context, Editor, ExternalPrinter as _, Helper, Hinter, Validator,
 };
 
+use crate::cluster::members;
+use crate::cluster::members::{JoinMode, SoleReplicas};
 use crate::command::Command;
-use crate::members::{JoinMode, SoleReplicas};
-use crate::{Caller, CommandError, NodeKind, command, members, run};
+use crate::{Caller, CommandError, NodeKind, command, run};
 
 const GREETING: &str =
     "Type `join` to join the cluster, `help` for all commands, Ctrl-C twice to quit.";

@@ -4,6 +4,8 @@
 //! The name `JOB.csv`, such as `0.csv`, stands for the results of a job. Downloading it converts
 //! the job's rows to CSV.
 
+pub(crate) mod datasets;
+
 use dlc_client::transfer::Consistency;
 use dlc_client::{Client, ask, transfer};
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, StoredVersion, UnderReplicated};
@@ -12,9 +14,11 @@ use dlc_protocol::types::{Blob, FileName, Member, Version};
 use indicatif::DecimalBytes;
 use serde_json::{Value, json};
 
+use crate::cluster::members::tcp_blocked_message;
 use crate::command::Retention;
-use crate::members::tcp_blocked_message;
-use crate::{CommandError, CommandOutput, command_output, results, tables};
+use crate::jobs::results;
+use crate::output::tables;
+use crate::{CommandError, CommandOutput, command_output};
 
 /// `put`: uploads a local file as the next version of `name`.
 pub(crate) fn put(

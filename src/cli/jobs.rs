@@ -1,18 +1,24 @@
 //! The commands that control and inspect inference jobs.
 
+pub(crate) mod evaluate;
+pub(crate) mod infer;
+pub(crate) mod results;
+pub(crate) mod wait;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ask};
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobInfo, JobStatus, JobSummary, ReadRequest, Reply};
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use dlc_util::terminal::{counted, notice};
 use serde_json::{Value, json};
 
-use crate::{CommandError, CommandOutput, command_output, tables};
+use crate::output::tables;
+use crate::{CommandError, CommandOutput, command_output};
 
 /// The heading and the JSON key of each column of `job_info`.
 const INFO_COLUMNS: [(&str, &str); 5] = [

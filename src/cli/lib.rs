@@ -5,50 +5,28 @@
 //! node, so both front ends run the same code.
 
 pub mod api;
-mod arguments;
+mod cluster;
 pub mod command;
 pub mod console;
-mod dashboard;
-mod datasets;
-mod embed_text;
 pub(crate) mod error;
-mod evaluate;
 mod files;
-mod frames;
-mod fsck;
-mod infer;
 mod jobs;
-mod labels;
-mod members;
-pub mod mistakes;
+pub mod launch;
+pub mod local;
 mod models;
-pub mod onnx_session;
-mod output_file;
-mod precision;
-pub mod predictor;
-mod rebuild;
-mod report;
-mod results;
-mod retired;
+mod output;
 pub mod run;
-pub mod slurm;
-mod status;
-mod summary;
-mod table_output;
-mod tables;
+pub mod syntax;
 mod temporary_disk;
-pub mod temporary_node;
 #[cfg(test)]
 mod tests;
-mod train;
-mod wait;
 
 pub use dlc_import::check_description;
 use dlc_protocol::client::EventFilter;
 use serde_json::Value;
 
 pub use self::error::CommandError;
-pub use self::infer::is_outside_shares;
+pub use self::jobs::infer::is_outside_shares;
 
 /// The output of a successful command.
 #[derive(Clone, Debug, PartialEq)]
@@ -79,8 +57,8 @@ pub struct Caller<'a> {
 pub enum NodeKind {
     /// The node and its jobs keep running after the command.
     Lasting,
-    /// The node is a [`TemporaryNode`](temporary_node::TemporaryNode), which `dlc` has started just
-    /// for this command.
+    /// The node is a [`TemporaryNode`](launch::temporary_node::TemporaryNode), which `dlc` has
+    /// started just for this command.
     Temporary,
 }
 

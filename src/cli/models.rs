@@ -3,6 +3,8 @@
 //! Without a FOLDER, `train` trains nothing: it publishes weights that are trained already, and has
 //! every node load them.
 
+pub(crate) mod train;
+
 use std::path::Path;
 
 use dlc_client::registry::{LocalModelError, published, saved_linear_probes};
@@ -13,7 +15,8 @@ use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
 use serde_json::json;
 
-use crate::{CommandError, CommandOutput, NodeKind, command_output, tables};
+use crate::output::tables;
+use crate::{CommandError, CommandOutput, NodeKind, command_output};
 
 /// The models that `train` without arguments stores in the cluster. Other models are stored there
 /// on first use.

@@ -7,17 +7,17 @@ use dlc_protocol::scheduler::JobControl;
 use dlc_protocol::types::FileName;
 use serde_json::json;
 
+use crate::cluster::dashboard::dashboard;
+use crate::cluster::members::JoinMode;
+use crate::cluster::{fsck, members, rebuild, status};
 use crate::command::{CancelTarget, Command, ModelsCommand};
-use crate::dashboard::dashboard;
-use crate::evaluate::evaluate;
-use crate::infer::infer;
-use crate::members::JoinMode;
-use crate::train::train_linear_probe;
-use crate::wait::wait;
-use crate::{
-    Caller, CommandError, CommandOutput, datasets, files, fsck, jobs, members, models, rebuild,
-    results, status,
-};
+use crate::files::datasets;
+use crate::jobs::evaluate::evaluate;
+use crate::jobs::infer::infer;
+use crate::jobs::results;
+use crate::jobs::wait::wait;
+use crate::models::train::train_linear_probe;
+use crate::{Caller, CommandError, CommandOutput, files, jobs, models};
 
 /// Runs `command` on the node of `client`. Local paths are on the machine of this process.
 ///

@@ -18,15 +18,15 @@ use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
 use dlc_protocol::job::Decoding;
 use dlc_protocol::job::OutputSpec;
-use dlc_protocol::leases::InputRef;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
 use dlc_protocol::raft::{Entry, Payload};
 use dlc_protocol::read_message;
 use dlc_protocol::scheduler::AssignmentId;
+use dlc_protocol::scheduler::leases::InputRef;
+use dlc_protocol::scheduler::task::{Prefetch, Task, TaskInput, TaskResult};
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::task::{Prefetch, Task, TaskInput, TaskResult};
 use dlc_protocol::types::{
     Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, Member,
     MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification;
-use dlc_protocol::accuracy::is_meaningful;
+use dlc_protocol::metrics::accuracy::is_meaningful;
 use dlc_protocol::results::{FileLocation, ResultSummary, SharedLocation};
 use dlc_source::{Labels, Root};
 use dlc_util::progress;

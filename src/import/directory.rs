@@ -14,7 +14,7 @@ use std::path::{Component, Path, PathBuf};
 use dlc_model::document::{TooManyValues, check_complexity};
 use dlc_model::onnx;
 use dlc_model::onnx::{ExternalData, FILE_BYTES_MAX, OnnxError};
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use serde_json::Value;
 
 /// Size limit of a configuration or label file, in bytes.

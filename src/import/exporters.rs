@@ -31,7 +31,7 @@
 
 use dlc_model::manifest::{LABELS_MAX, Layout, Output};
 use dlc_model::onnx::GraphInfo;
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use serde_json::{Value, json};
 
 use crate::conflict::{EMBEDDED, GRAPH};

@@ -11,7 +11,7 @@ use dlc_model::backend::{
     WeightsError,
 };
 use dlc_model::manifest::{Architecture, Manifest};
-use dlc_protocol::precision::Arithmetic;
+use dlc_protocol::model::precision::Arithmetic;
 use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
 use dlc_util::compute_threads;

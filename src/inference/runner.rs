@@ -14,7 +14,7 @@ use dlc_image::{InputImage, Layout, Normalization};
 use dlc_model::backend::{BackendError, Runtime};
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::NamedTensors;
-use dlc_protocol::precision::Arithmetic;
+use dlc_protocol::model::precision::Arithmetic;
 use dlc_sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
 use serde::{Deserialize, Serialize};
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::model::{FileRef, Model, ModelFiles};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, SdfsMessage};
-use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, RequestId, ServerId, Time, View, WallTime};
 use dlc_raft::Raft;
 use dlc_sdfs::catalog::VersionRecord;

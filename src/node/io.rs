@@ -7,20 +7,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{Reply, Request};
-use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
-use dlc_protocol::held::{PartFormat, PartOrder, PartReport};
-use dlc_protocol::listing::{Access, ListRequest, ListedFile, Source};
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::membership::{JoinRefusal, JoinStatus};
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::parts::{Inspection, InspectionRequest, PlacedMarker};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
+use dlc_protocol::scheduler::held::{PartFormat, PartOrder, PartReport};
+use dlc_protocol::scheduler::task::{Listed, Task, TaskResult};
 use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
-use dlc_protocol::stored::Stored as _;
-use dlc_protocol::task::{Listed, Task, TaskResult};
+use dlc_protocol::source::listing::{Access, ListRequest, ListedFile, Source};
 use dlc_protocol::types::{
     BlobId, ClusterId, DiskState, Health, JobId, Member, NodeId, ServerId, Term, View, WallTime,
 };

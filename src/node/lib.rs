@@ -55,14 +55,14 @@ mod writers;
 use std::collections::{BTreeSet, VecDeque};
 
 use dlc_protocol::client::Reply;
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::listing::ListRequest;
 use dlc_protocol::peer::{ForwardId, PeerMessage};
 use dlc_protocol::scheduler::SchedulerMessage;
+use dlc_protocol::scheduler::task::{Listed, Task};
 use dlc_protocol::sdfs::LocatedVersion;
-use dlc_protocol::stored::Stored as _;
-use dlc_protocol::task::{Listed, Task};
+use dlc_protocol::source::listing::ListRequest;
 use dlc_protocol::types::{
     BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
 };

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::publication::PublicationCommand;
+use dlc_protocol::model::publication::PublicationCommand;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{FileName, FileRole, RequestId};
 use dlc_scheduler::jobs::Jobs;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use dlc_protocol::client::JobStatus;
-use dlc_protocol::rate_chart::{Mark, MarkKind, RateChart, RateSample};
+use dlc_protocol::metrics::rate_chart::{Mark, MarkKind, RateChart, RateSample};
 use dlc_protocol::types::{JobId, NodeId, Time, View};
 use dlc_scheduler::jobs::Jobs;
 

@@ -7,20 +7,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::datasets::DatasetCommand;
+use dlc_protocol::encoding::stored::{FormatError, Stored, StoredFormat};
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::model::{FileRef, Model, ModelKey};
 use dlc_protocol::parts::WriterEvent;
+use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::selection::{Selection, has_shards, split_root};
-use dlc_protocol::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::stored::{FormatError, Stored, StoredFormat};
+use dlc_protocol::source::address::is_in_bucket;
+use dlc_protocol::source::datasets::DatasetCommand;
+use dlc_protocol::source::selection::{Selection, has_shards, split_root};
 use dlc_protocol::types::{
     BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
 };

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use dlc_protocol::FRAME_MAX;
 use dlc_protocol::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
 use dlc_raft::{Entry, Message, MessageBody, Payload, PersistentState};
 use test_fixtures::{blob, member, name, server, upload, view};

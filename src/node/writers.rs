@@ -12,7 +12,7 @@ use dlc_protocol::parts::{
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::selection::Format;
+use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::{JobId, ServerId, Time};
 use dlc_scheduler::jobs::{Job, StoredInputs, Writing};
 use dlc_sink::{Completion, EarlierRows, Goal, PendingPart, WriterOrders, WriterReport};

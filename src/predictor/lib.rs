@@ -6,7 +6,7 @@
 //! use dlc_inference::ModelLoader;
 //! use dlc_model::{backend::Device, manifest::Manifest, postprocess::OutputRequest};
 //! use dlc_predictor::{Predictor, RowSpec};
-//! use dlc_protocol::precision::Precision;
+//! use dlc_protocol::model::precision::Precision;
 //!
 //! // The model runs in a subprocess, which is this program, started again.
 //! dlc_inference::run_if_sandboxed();

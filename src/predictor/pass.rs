@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use dlc_image::Warning;
 use dlc_model::postprocess::StopSignal;
-use dlc_protocol::failure::{Failure, Fault};
+use dlc_protocol::metrics::stages::{Stage, StageTimes};
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
-use dlc_protocol::stages::{Stage, StageTimes};
+use dlc_protocol::scheduler::failure::{Failure, Fault};
 use dlc_util::compute_threads;
 use parking_lot::{Mutex, RwLock};
 

@@ -9,9 +9,9 @@ use crossbeam_channel::{Receiver, bounded};
 use dlc_image::Warning;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
-use dlc_protocol::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
+use dlc_protocol::model::precision::{ArithmeticChoice, Precision};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::precision::{ArithmeticChoice, Precision};
+use dlc_protocol::scheduler::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
 use dlc_util::compute_threads;
 use parking_lot::Mutex;
 

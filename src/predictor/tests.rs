@@ -10,9 +10,9 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
-use dlc_protocol::failure::{Failure, Fault};
 use dlc_protocol::model::ModelOrigin;
-use dlc_protocol::precision::Precision;
+use dlc_protocol::model::precision::Precision;
+use dlc_protocol::scheduler::failure::{Failure, Fault};
 use dlc_sandbox::SandboxError;
 use parking_lot::Mutex;
 

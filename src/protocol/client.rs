@@ -12,20 +12,20 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::refusal::Refusal;
-use crate::accuracy::Accuracy;
-use crate::counter::Counter;
-use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::job::{IdempotencyKey, OutputSpec};
 use crate::log::Change;
+use crate::metrics::accuracy::Accuracy;
+use crate::metrics::counter::Counter;
+use crate::metrics::rate_chart::RateChart;
+use crate::metrics::stages::JobStages;
+use crate::metrics::task_times::TaskTimes;
+use crate::model::precision::{ArithmeticChoices, Precision};
 use crate::model::{HubCommit, Model, ModelFiles, ModelSlot};
-use crate::omissions::{Omissions, Tally};
 use crate::parts::{PartFile, PartName, PartsProgress, PartsSpec, RunSummary};
-use crate::precision::{ArithmeticChoices, Precision};
-use crate::rate_chart::RateChart;
 use crate::results::{FileLocation, Row, RowImage, RowSpan, SharedLocation};
 use crate::sdfs::{LocatedBlob, LocatedVersion, Placement};
-use crate::stages::JobStages;
-use crate::task_times::TaskTimes;
+use crate::source::datasets::{DatasetInfo, DatasetPage};
+use crate::source::omissions::{Omissions, Tally};
 use crate::types::{
     Blob, BlobId, Digest, DiskState, FileName, Incarnation, Index, JobId, MemberState, ModelFile,
     ModelName, NodeId, RequestId, ServerId, Term, Version,
@@ -168,8 +168,8 @@ pub enum NodeRequest {
     /// Prepares a graceful shutdown. The reply is `Done` once the node's rows are stored and the
     /// cluster no longer needs its vote, or after at most 18 s.
     PrepareStop,
-    /// Returns the last rows of a job that this node [holds](crate::held) in memory and has not
-    /// written yet, as many as fit into a reply.
+    /// Returns the last rows of a job that this node [holds](crate::scheduler::held) in memory and
+    /// has not written yet, as many as fit into a reply.
     HeldRows {
         /// The job whose rows are wanted.
         job: JobId,
@@ -193,7 +193,7 @@ pub enum UploadRequest {
     /// Abandons these uploads.
     PutAbort(Vec<BlobId>),
     /// Keeps this temporary dataset, which has the uploaded images of one job, for another
-    /// [`TEMPORARY_TTL`](crate::datasets::TEMPORARY_TTL).
+    /// [`TEMPORARY_TTL`](crate::source::datasets::TEMPORARY_TTL).
     Renew(FileName),
 }
 

@@ -7,10 +7,10 @@ use std::num::NonZero;
 
 use serde::{Deserialize, Serialize};
 
-use crate::kept::KeptColumn;
+use crate::encoding::stored::since;
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
-use crate::stored::since;
+use crate::source::kept::KeptColumn;
 use crate::types::{Digest, FileName};
 
 /// A job runs at most this many models with `--also`, in addition to its first model.
@@ -26,7 +26,7 @@ pub struct JobSpec {
     /// The column of a table that has the images or their addresses, as `--column` names it.
     pub column: Option<String>,
     /// The list of inputs in SDFS, if the client has uploaded it. See
-    /// [`Selection::uploaded`](crate::selection::Selection::uploaded).
+    /// [`Selection::uploaded`](crate::source::selection::Selection::uploaded).
     pub uploaded: Option<FileRef>,
     /// The version of the model that computes all rows, and its precision.
     pub model: ModelKey,
@@ -70,8 +70,8 @@ pub enum SourceSpec {
     Sdfs,
     /// The path or address [`JobSpec::dataset`], which the nodes read in place.
     Share,
-    /// This [temporary dataset](crate::datasets), which the client has uploaded from its own path
-    /// [`JobSpec::dataset`].
+    /// This [temporary dataset](crate::source::datasets), which the client has uploaded from its
+    /// own path [`JobSpec::dataset`].
     Temporary(FileName),
 }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::datasets::DatasetCommand;
-use crate::publication::PublicationCommand;
+use crate::encoding::stored::{Stored, StoredFormat};
+use crate::model::publication::PublicationCommand;
 use crate::scheduler::JobCommand;
 use crate::sdfs::{CatalogCommand, UploadedFile};
-use crate::stored::{Stored, StoredFormat};
+use crate::source::datasets::DatasetCommand;
 use crate::types::RequestId;
 
 /// A command in the replicated log.

@@ -1,14 +1,17 @@
 //! Published models, and their files in SDFS.
 
+pub mod precision;
+pub mod publication;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::precision::Precision;
+use self::precision::Precision;
+use crate::encoding::stored::since;
 use crate::sdfs::LocatedBlob;
-use crate::stored::since;
 use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
 
 /// Identifies one version of a model at one precision, which is the unit that a node loads.

@@ -19,7 +19,7 @@ const ELLIPSIS: &str = " [...]";
 /// The encoded values of one row. Only postprocessors and tables know their schema: see the crate
 /// `dlc-table`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RowBytes(#[serde(with = "crate::bytes")] pub Arc<[u8]>);
+pub struct RowBytes(#[serde(with = "crate::encoding::bytes")] pub Arc<[u8]>);
 
 impl fmt::Debug for RowBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -8,9 +8,9 @@
 //!                                    └── its status, and which inputs have a row already
 //! ```
 //!
-//! Each worker writes the rows that it [holds](crate::held). The writer has the table lease, and
-//! only the writer changes what readers see. A worker that cannot write to the destination stores
-//! its part in SDFS, and the writer copies the part.
+//! Each worker writes the rows that it [holds](crate::scheduler::held). The writer has the table
+//! lease, and only the writer changes what readers see. A worker that cannot write to the
+//! destination stores its part in SDFS, and the writer copies the part.
 //!
 //! Each row has an [`Identity`], by which a later run recognizes its input. The crate `dlc-sink`
 //! has the writer. Only a node that sees the client's [`Landmark`] becomes the writer.
@@ -35,11 +35,11 @@ pub use self::inspection::{
 pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
 pub(crate) use self::signatures::without_signature;
 use crate::encode;
-use crate::kept::KeptColumn;
+use crate::encoding::stored::since;
 use crate::model::ModelIdentity;
-use crate::omissions::Tally;
-use crate::selection::Format;
-use crate::stored::since;
+use crate::source::kept::KeptColumn;
+use crate::source::omissions::Tally;
+use crate::source::selection::Format;
 use crate::types::{BlobId, Digest, JobId, NodeId};
 
 /// The destination of a job with `--out DIR/`, and the settings that are compared with earlier
@@ -113,7 +113,7 @@ pub struct Opened {
     /// The input column and the kept columns of the parts of earlier runs, if there are such parts.
     pub earlier_columns: Option<SourceColumns>,
     /// For a job over SDFS files, a bitmap of the files whose earlier row is up to date.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "crate::encoding::bytes")]
     pub unchanged_files: Arc<[u8]>,
     /// For a job over SDFS files, a bitmap of the files of which only the true label has changed.
     pub retained_files: Vec<u8>,
@@ -142,10 +142,11 @@ pub struct ReplacedRows {
 /// same columns, so that all parts have one schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceColumns {
-    /// The column with the inputs. See [`Selection::column`](crate::selection::Selection::column).
+    /// The column with the inputs. See
+    /// [`Selection::column`](crate::source::selection::Selection::column).
     pub input: Option<String>,
     /// The columns that are copied to the rows. See
-    /// [`Selection::kept`](crate::selection::Selection::kept).
+    /// [`Selection::kept`](crate::source::selection::Selection::kept).
     pub kept: Vec<KeptColumn>,
 }
 
@@ -190,7 +191,7 @@ pub struct RunSummary {
     #[serde(default)]
     pub is_appending: bool,
     /// The number of damaged parts that the run has replaced, and has moved to `_damaged/`.
-    #[serde(default, deserialize_with = "crate::stored::since::<4, _, _>")]
+    #[serde(default, deserialize_with = "crate::encoding::stored::since::<4, _, _>")]
     pub damaged_parts: u64,
 }
 

@@ -18,7 +18,7 @@ pub enum Payload {
     /// A configuration change: the voters from this entry on, sorted and without duplicates.
     Voters(Vec<ServerId>),
     /// An encoded [`crate::log::LogCommand`].
-    Command(#[serde(with = "crate::bytes")] Arc<[u8]>),
+    Command(#[serde(with = "crate::encoding::bytes")] Arc<[u8]>),
 }
 
 impl Payload {
@@ -54,7 +54,7 @@ pub struct Snapshot {
     /// The voters as of the snapshot's last entry, sorted.
     pub voters: Vec<ServerId>,
     /// The encoded state machines.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "crate::encoding::bytes")]
     pub state: Arc<[u8]>,
 }
 
@@ -153,7 +153,7 @@ pub enum MessageBody {
         /// The byte offset of `chunk` in the state.
         offset: u64,
         /// The bytes from `offset` on.
-        #[serde(with = "crate::bytes")]
+        #[serde(with = "crate::encoding::bytes")]
         chunk: Arc<[u8]>,
         /// The heartbeat round, as in [`MessageBody::Append`].
         round: u64,

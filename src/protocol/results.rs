@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::accuracy::Accuracy;
+use crate::encoding::stored::{Stored, StoredFormat};
 use crate::job::JobSpec;
-use crate::omissions::Tally;
+use crate::metrics::accuracy::Accuracy;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, PartsSummary, hash};
 use crate::sdfs::UploadedFile;
-use crate::selection::Selection;
-use crate::stored::{Stored, StoredFormat};
+use crate::source::omissions::Tally;
+use crate::source::selection::Selection;
 use crate::types::{FileName, JobId};
 
 /// Returns the SDFS name of one of a job's pages. `number` counts from 0.

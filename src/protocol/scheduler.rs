@@ -1,6 +1,14 @@
 //! Inference jobs: the log commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
 
+pub mod downloads;
+pub mod failure;
+pub mod held;
+pub mod input_set;
+pub mod leases;
+pub mod splits;
+pub mod task;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,26 +16,27 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::held::{HoldOrder, PartOrder, PartReport};
-use crate::input_set::InputSet;
+use self::held::{HoldOrder, PartOrder, PartReport};
+use self::input_set::InputSet;
+use self::leases::{Input, InputRef, LeaseReport, LeaseUpdate};
+use self::splits::{LoggedSplit, ReadOrder, ReadReply};
+use crate::encoding::stored::since;
 use crate::job::{Decoding, JobSpec, OutputSpec};
-use crate::leases::{Input, InputRef, LeaseReport, LeaseUpdate};
-use crate::listing::{Access, ListRequest, ListedPage};
+use crate::metrics::stages::StageTimes;
+use crate::model::precision::ArithmeticChoice;
 use crate::model::{Model, ModelKey};
-use crate::omissions::Tally;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{
     InspectionReply, InspectionRequest, LookupReply, LookupRequest, WriterEvent, WriterStatus,
 };
-use crate::precision::ArithmeticChoice;
 use crate::results::LoggedPart;
 use crate::sdfs::{LocatedBlob, UploadedFile};
-use crate::splits::{LoggedSplit, ReadOrder, ReadReply};
-use crate::stages::StageTimes;
-use crate::stored::since;
+use crate::source::listing::{Access, ListRequest, ListedPage};
+use crate::source::omissions::Tally;
 use crate::types::{BlobId, JobId, ModelName, NodeId, Term, WallTime};
 
-/// A logged row. Only small rows go into the log, and workers [hold](crate::held) all other rows.
+/// A logged row. Only small rows go into the log, and workers [hold](crate::scheduler::held) all
+/// other rows.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
     /// The row itself, or its error.
@@ -67,7 +76,8 @@ pub struct FinishedTask {
     pub choice: Option<ArithmeticChoice>,
 }
 
-/// The rows of one task that its node [holds](crate::held) in memory and has not written yet.
+/// The rows of one task that its node [holds](crate::scheduler::held) in memory and has not written
+/// yet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HeldByTask {
     /// The inputs of the rows. An input that already has a row is ignored.
@@ -201,8 +211,8 @@ pub struct AssignmentId {
     pub counter: u64,
 }
 
-/// Tells a node to compute the next inputs of its [lease](crate::leases). The node accepts a task
-/// only while it is idle, and only with its current token.
+/// Tells a node to compute the next inputs of its [lease](crate::scheduler::leases). The node
+/// accepts a task only while it is idle, and only with its current token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Assignment {
     /// The id of this assignment.
@@ -259,7 +269,8 @@ pub struct TaskReport {
     pub computed: InputSet,
     /// The rows of the computed inputs in input order, if the job logs its rows.
     pub rows: Vec<RowBytes>,
-    /// The size in bytes of the rows that the node [holds](crate::held) instead of reporting them.
+    /// The size in bytes of the rows that the node [holds](crate::scheduler::held) instead of
+    /// reporting them.
     pub held_bytes: u64,
     /// The inputs that have failed, with their errors. Each is described in full, so that another
     /// node can retry it without reading its split.

@@ -16,7 +16,7 @@ use crate::{ActiveJob, WorkerRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::types::{NodeId, Term, Time};
 
 /// `status` warns about a node only if it has waited longer than this for a job's files.

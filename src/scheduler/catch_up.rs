@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::address::is_in_bucket;
-use dlc_protocol::selection::Format;
+use dlc_protocol::source::address::is_in_bucket;
+use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::JobId;
 
 use crate::jobs::{Job, Jobs, Listing};

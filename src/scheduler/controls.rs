@@ -12,10 +12,10 @@ use crate::jobs::{CANARIES_MAX, Job, Jobs};
 use crate::{ActiveJob, AssignedTask, Holders, NextTask, Scheduler, WorkerRecord};
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::InputRef;
-use dlc_protocol::listing::Access;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::InputRef;
 use dlc_protocol::scheduler::{Canary, ReadOutcomes};
+use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 /// How often a job gets a newer control, the known good input that is read again to test the

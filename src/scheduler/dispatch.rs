@@ -15,10 +15,10 @@
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::held::{HoldOrder, TASK_ROW_BYTES_MAX};
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::metrics::stages::{Stage, StageTimes};
+use dlc_protocol::scheduler::held::{HoldOrder, TASK_ROW_BYTES_MAX};
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{Assignment, AssignmentId, UpcomingJob};
-use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::fairness::StrideState;

@@ -3,7 +3,7 @@
 //! Each node restarts its own runners, with a growing delay. The leader only watches whether any
 //! node recovers within [`RECOVERY_TIME_MAX`]. A job that fails keeps the rows that it has.
 
-use dlc_protocol::failure::RECOVERY_TIME_MAX;
+use dlc_protocol::scheduler::failure::RECOVERY_TIME_MAX;
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::types::{JobId, Time};
 

@@ -2,15 +2,15 @@
 
 use std::ops::Range;
 
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::listing::ListedFile;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::results::{
     LoggedPart, PartKind, ResultSummary, Row, RowSpan, count_errors, page_name,
 };
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::splits::{LoggedSplit, SplitContent};
+use dlc_protocol::source::listing::ListedFile;
 use dlc_protocol::types::{FileName, JobId, WallTime};
 use rangemap::RangeSet;
 

@@ -6,8 +6,8 @@
 //! and the caller resolves datasets and keeps the catalog in step.
 //!
 //! A job over SDFS files uses 88 bytes per input, shared by all jobs over the same files. Otherwise
-//! a job's memory does not grow with its inputs: it has only [splits](dlc_protocol::splits), and
-//! the logged rows that are not sealed yet.
+//! a job's memory does not grow with its inputs: it has only
+//! [splits](dlc_protocol::scheduler::splits), and the logged rows that are not sealed yet.
 
 mod estimate;
 mod held_rows;
@@ -24,15 +24,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::address::is_below;
 use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::{IdempotencyKey, JobSpec};
 use dlc_protocol::model::Model;
 use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::results::LoggedPart;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::splits::LoggedSplit;
 use dlc_protocol::scheduler::{FinishedTask, JobControl};
-use dlc_protocol::splits::LoggedSplit;
+use dlc_protocol::source::address::is_below;
 use dlc_protocol::types::{BlobId, JobId, ModelName, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
 

@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{Input, LeaseReport, LeaseVersion, LeasedRead};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{Input, LeaseReport, LeaseVersion, LeasedRead};
 use dlc_protocol::types::{NodeId, Time};
 
 /// The inputs of one job that one node owns.

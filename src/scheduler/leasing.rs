@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::FRAME_MAX;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{InputRef, LeaseReport, LeaseUpdate, LeaseVersion};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{InputRef, LeaseReport, LeaseUpdate, LeaseVersion};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::Readers;

@@ -1,12 +1,12 @@
 //! The batch inference scheduler: decides which node runs which inputs of which job.
 //!
 //! A job has *inputs* (images), and each input gets one *row* in the job's result. The log records
-//! the inputs in [*splits*](dlc_protocol::splits). The leader [*leases*](dlc_protocol::leases) them
-//! to the nodes, which read ahead by themselves. A *task* tells a node to compute the next inputs
-//! of its lease. So a split, a range of consecutive inputs, is the unit of ownership, and a task is
-//! the unit of fairness. A *page* is a split whose file names are stored in SDFS. A worker *holds*
-//! large rows in memory until it writes them as a *part*, a Parquet file. A job's *writer* is the
-//! node that manages its output table.
+//! the inputs in [*splits*](dlc_protocol::scheduler::splits). The leader
+//! [*leases*](dlc_protocol::scheduler::leases) them to the nodes, which read ahead by themselves. A
+//! *task* tells a node to compute the next inputs of its lease. So a split, a range of consecutive
+//! inputs, is the unit of ownership, and a task is the unit of fairness. A *page* is a split whose
+//! file names are stored in SDFS. A worker *holds* large rows in memory until it writes them as a
+//! *part*, a Parquet file. A job's *writer* is the node that manages its output table.
 //!
 //! - [`Jobs`] runs on every member. It is the replicated state machine that records jobs, their
 //!   splits, their rows and the published models.
@@ -101,17 +101,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::client::{JobInfo, JobStats, ModelDevice, Straggler};
-use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::Decoding;
-use dlc_protocol::leases::LeaseUpdate;
-use dlc_protocol::listing::{Access, ListRequest};
+use dlc_protocol::metrics::stages::StageTimes;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::parts::{InspectionRequest, LookupRequest};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::LeaseUpdate;
+use dlc_protocol::scheduler::splits::{LoggedSplit, ReadOrder};
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, JobCommand, LoadFailure, WorkerStatus,
 };
-use dlc_protocol::splits::{LoggedSplit, ReadOrder};
-use dlc_protocol::stages::StageTimes;
+use dlc_protocol::source::listing::{Access, ListRequest};
 use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 
 use self::fairness::StrideState;

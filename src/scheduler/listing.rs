@@ -3,16 +3,18 @@
 //!
 //! A node *shares* the directories that it may read (`--share`). The log has the *cursor*, the
 //! position where the listing continues, so any node can continue for any leader. See
-//! [`dlc_protocol::listing`]. The shards that the listing finds are left to
+//! [`dlc_protocol::source::listing`]. The shards that the listing finds are left to
 //! [`shard_reads`](crate::shard_reads).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::listing::{Access, Cursor, CursorId, ListRequest, ListedPage, PAGE_SHARDS_MAX};
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::stored::Stored as _;
+use dlc_protocol::source::listing::{
+    Access, Cursor, CursorId, ListRequest, ListedPage, PAGE_SHARDS_MAX,
+};
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
 use crate::jobs::{Job, Jobs, Listing};

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::failure::{Fault, RestartBackoff};
 use dlc_protocol::model::{Model, ModelFiles, ModelKey};
+use dlc_protocol::scheduler::failure::{Fault, RestartBackoff};
+use dlc_protocol::scheduler::task::TaskResult;
 use dlc_protocol::scheduler::{DeviceName, LoadFailure};
-use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::Time;
 
 use crate::jobs::Jobs;

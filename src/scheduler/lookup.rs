@@ -11,11 +11,11 @@
 use std::slice::Iter;
 use std::time::Duration;
 
-use dlc_protocol::address::redact;
-use dlc_protocol::listing::{CursorId, ListedFile, ListedPage, scale};
 use dlc_protocol::parts::{
     Identity, IdentityKind, InputState, LookupReply, LookupRequest, Verdict,
 };
+use dlc_protocol::source::address::redact;
+use dlc_protocol::source::listing::{CursorId, ListedFile, ListedPage, scale};
 use dlc_protocol::types::{Digest, JobId, Time};
 use rangemap::RangeSet;
 

@@ -21,15 +21,15 @@ use crate::shard_reads::ShardReads;
 use crate::timer::{NextAttempt, Timer};
 use crate::{ActiveJob, Nodes, Scheduler, SchedulerOutput};
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::kept;
-use dlc_protocol::leases::LeasedRead;
-use dlc_protocol::listing::{
-    Cursor, CursorId, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, ReadId, WITNESSES_MAX,
-};
 use dlc_protocol::parts::LookupReply;
 use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::splits::{LoggedSplit, RangeSummary, SplitContent};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::LeasedRead;
+use dlc_protocol::scheduler::splits::{LoggedSplit, RangeSummary, SplitContent};
+use dlc_protocol::source::kept;
+use dlc_protocol::source::listing::{
+    Cursor, CursorId, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, ReadId, WITNESSES_MAX,
+};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 /// A range of inputs that a node has found, and that the log has not applied yet.

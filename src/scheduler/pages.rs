@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::held::RowHead;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{Input, InputRef, TableRun};
-use dlc_protocol::listing::{ListedFile, PAGE_INPUTS_MAX};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::Identity;
 use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::held::RowHead;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{Input, InputRef, TableRun};
+use dlc_protocol::source::listing::{ListedFile, PAGE_INPUTS_MAX};
 
 use crate::jobs::{Inputs, Job, StoredInputs};
 

@@ -1,4 +1,5 @@
-//! Decides when each worker writes the rows that it [holds](dlc_protocol::held), and where to.
+//! Decides when each worker writes the rows that it [holds](dlc_protocol::scheduler::held), and
+//! where to.
 //!
 //! A worker *holds* rows in memory until the leader *orders* a *part*, a Parquet file with those
 //! rows. The part goes to SDFS, or is *staged* under a temporary name in the *destination*, the
@@ -12,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::held::{PART_ROWS, PartFailure, StagingArea, is_full};
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::scheduler::held::{PART_ROWS, PartFailure, StagingArea, is_full};
 use dlc_protocol::types::{BlobId, JobId, NodeId, Time};
 
 use crate::jobs::{HeldRows, Job, Jobs};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::listing::Access;
+use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::{NodeId, Time};
 
 use crate::jobs::Job;

@@ -6,8 +6,8 @@ use crate::{Scheduler, SchedulerOutput};
 
 use std::time::Duration;
 
-use dlc_protocol::listing::PAGE_SHARDS_MAX;
 use dlc_protocol::scheduler::{FinishedTask, JobCommand, LoggedRow};
+use dlc_protocol::source::listing::PAGE_SHARDS_MAX;
 use dlc_protocol::types::Time;
 
 /// How long finished tasks are batched, so that they share the overhead of a log entry. The counts

@@ -8,16 +8,16 @@
 use std::sync::Arc;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::held::RowHead;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::Input;
-use dlc_protocol::omissions::Tally;
+use dlc_protocol::metrics::stages::Stage;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::Identity;
+use dlc_protocol::scheduler::held::RowHead;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::Input;
 use dlc_protocol::scheduler::{
     FinishedTask, HeldByTask, LoggedRow, RunningTask, TaskReport, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::stages::Stage;
+use dlc_protocol::source::omissions::Tally;
 use dlc_protocol::types::{NodeId, Time};
 
 use crate::blame::Attempt;

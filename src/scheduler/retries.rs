@@ -18,9 +18,9 @@ use crate::{ActiveJob, Nodes, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{Input, InputRef};
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{Input, InputRef};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 /// The history of an input that has failed.

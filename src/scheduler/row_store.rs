@@ -1,5 +1,5 @@
-//! The rows that this node [holds](dlc_protocol::held), and the parts that it is told to make of
-//! them.
+//! The rows that this node [holds](dlc_protocol::scheduler::held), and the parts that it is told to
+//! make of them.
 //!
 //! A node holds rows until the leader orders it to write them as a part. It
 //! uploads the part to SDFS, or stages it in the destination.
@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::held::{HoldOrder, PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::held::{HoldOrder, PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_protocol::types::{BlobId, JobId, NodeId, Time, WallTime};
 use rangemap::RangeSet;
 

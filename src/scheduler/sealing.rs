@@ -14,10 +14,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::held::{PART_BYTES, PART_ROWS};
-use dlc_protocol::listing::ListedFile;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::scheduler::held::{PART_BYTES, PART_ROWS};
+use dlc_protocol::source::listing::ListedFile;
 use dlc_protocol::types::{JobId, Time};
 
 use crate::job_file::{JobFile, JobFileContent};

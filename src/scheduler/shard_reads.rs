@@ -4,9 +4,9 @@
 //! next range begins. A *split* is a range whose inputs the Raft log has numbered. A node's *lease*
 //! is the inputs that it owns. A read returns a *page*, the list of the inputs in its range.
 //!
-//! A node reads the next range of a shard to find a new [split](dlc_protocol::splits). It reads the
-//! range of a known split again to take over that split from a node that is lost or slow. Either
-//! way the node then has the images, and gets the lease.
+//! A node reads the next range of a shard to find a new [split](dlc_protocol::scheduler::splits).
+//! It reads the range of a known split again to take over that split from a node that is lost or
+//! slow. Either way the node then has the images, and gets the lease.
 //!
 //! Reads are counted in *runs*. A run is one range of a large shard, or many small shards. A node
 //! has two runs at first, so that it reads one while it computes the other. Its *window* grows by a
@@ -18,16 +18,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::LeasedRead;
-use dlc_protocol::listing::{
-    Cursor, CursorId, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX, ReadId, ShardFailure,
-    Source, Witness,
-};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_protocol::results::Row;
-use dlc_protocol::splits::{ReadOrder, ReadReply, ShardRead};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::LeasedRead;
+use dlc_protocol::scheduler::splits::{ReadOrder, ReadReply, ShardRead};
+use dlc_protocol::source::listing::{
+    Cursor, CursorId, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX, ReadId, ShardFailure,
+    Source, Witness,
+};
 use dlc_protocol::types::{JobId, NodeId, Term, Time};
 
 use crate::blame::{Attempt, Blame, Evidence, RETRY_INTERVAL, Readers};

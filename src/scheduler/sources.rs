@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::listing::{Access, ListRequest, Source};
+use dlc_protocol::source::listing::{Access, ListRequest, Source};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::jobs::Jobs;

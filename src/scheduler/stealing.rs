@@ -13,7 +13,7 @@
 //! A node with nothing else to do also takes the inputs of a *straggler*, which is a task that has
 //! taken twice as long as this node would need. Both tasks run, and the first row wins.
 
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::blame::Readers;

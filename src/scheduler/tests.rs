@@ -22,15 +22,15 @@ mod writers;
 
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::leases::{LeaseUpdate, LeaseVersion};
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{LeaseUpdate, LeaseVersion};
+use dlc_protocol::scheduler::task::TaskResult;
 use dlc_protocol::scheduler::{
     Assignment, AssignmentId, FinishedTask, HeldByTask, JobControl, LoadFailure, LoggedRow,
     SchedulerMessage, WorkerReport,
 };
-use dlc_protocol::task::TaskResult;
 use dlc_protocol::types::{JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node, row};
 

@@ -31,16 +31,16 @@ mod task_report;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::leases::LeaseUpdate;
-use dlc_protocol::listing::ListRequest;
 use dlc_protocol::parts::WriterStatus;
+use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
+use dlc_protocol::scheduler::leases::LeaseUpdate;
+use dlc_protocol::scheduler::splits::ReadOrder;
+use dlc_protocol::scheduler::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
 use dlc_protocol::scheduler::{
     Assignment, Canary, SchedulerMessage, TaskReport, UpcomingJob, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::splits::ReadOrder;
-use dlc_protocol::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
+use dlc_protocol::source::listing::ListRequest;
 use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
 use crate::jobs::Jobs;

@@ -10,11 +10,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::address::{is_below, is_in_bucket};
 use dlc_protocol::parts::{
     AccessFault, InspectionReply, InspectionRequest, Landmark, MarkerId, Observation, PartsSpec,
     Sight, TableLeaseStamp,
 };
+use dlc_protocol::source::address::{is_below, is_in_bucket};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use crate::timer::Timer;

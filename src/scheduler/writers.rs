@@ -13,12 +13,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::address::is_below;
-use dlc_protocol::held::StagingArea;
 use dlc_protocol::parts::{
     InspectionReply, InspectionRequest, PartsSpec, WriterActivity, WriterEvent, WriterStatus,
 };
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::scheduler::held::StagingArea;
+use dlc_protocol::source::address::is_below;
 use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
 
 use crate::jobs::{Job, Jobs};

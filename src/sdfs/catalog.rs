@@ -12,9 +12,9 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::patterns::{Pattern, PatternError, compare_natural};
 use dlc_protocol::results::stored_parts_prefix;
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
+use dlc_protocol::source::patterns::{Pattern, PatternError, compare_natural};
 use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, ServerId, Version};
 use serde::{Deserialize, Serialize};
 

@@ -9,13 +9,13 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, LazyLock};
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::datasets::{
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::outcome::TEXT_MAX;
+use dlc_protocol::source::datasets::{
     DATASET_FILES_MAX, DATASETS_MAX, DatasetEntry, DatasetInfo, DatasetRefusal, DatasetUpload,
     Original,
 };
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::omissions::Skipped;
-use dlc_protocol::outcome::TEXT_MAX;
+use dlc_protocol::source::omissions::Skipped;
 use dlc_protocol::types::{BlobId, FileName, FileRole, RequestId};
 use serde::{Deserialize, Serialize};
 
@@ -94,7 +94,7 @@ impl Draft {
 }
 
 /// All uploaded datasets. The methods that take the [`Catalog`] apply the
-/// [`DatasetCommand`](dlc_protocol::datasets::DatasetCommand) of the same name.
+/// [`DatasetCommand`](dlc_protocol::source::datasets::DatasetCommand) of the same name.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Datasets {
     complete: BTreeMap<FileName, Dataset>,

@@ -10,8 +10,8 @@ use dlc_protocol::parts::{
 };
 use serde::Deserialize;
 
-use crate::contents::{Contents, IfForeign, read_json};
 use crate::environment::{Storage, StorageError};
+use crate::storage::contents::{Contents, IfForeign, read_json};
 
 /// The directory that a node inspects: the destination, or its nearest ancestor that exists.
 pub struct Site<'a> {

@@ -46,50 +46,25 @@
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod admission;
-mod adoption;
-mod batches;
-mod closing;
-mod contents;
-mod damage;
-mod deferred;
-mod destination;
-mod earlier;
 mod environment;
 mod error;
-mod footer;
-mod index;
-mod index_reader;
 mod inspection;
-mod manifest;
-mod merging;
-mod opening;
+mod maintenance;
 mod orders;
-mod pacing;
 pub mod part;
-mod part_reader;
-mod pruning;
-mod recipe;
-mod reconciling;
-mod revisions;
-mod roots;
-mod session;
 mod settings;
-mod shrinking;
 mod staging;
-mod stored_index;
+mod storage;
 mod table;
-mod table_lease;
-mod unclaimed;
 mod writer;
 
-pub use self::admission::recorded_commits;
-pub use self::contents::list_parts;
-pub use self::earlier::EarlierRows;
 pub use self::environment::{
     Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
 pub use self::inspection::{Site, describe_fault, newest_table_lease};
 pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
 pub use self::staging::{Staging, StagingError};
+pub use self::storage::contents::list_parts;
+pub use self::table::earlier::EarlierRows;
+pub use self::writer::admission::recorded_commits;
 pub use self::writer::{Writer, WriterReport};

@@ -5,7 +5,7 @@ use dlc_protocol::job::JobSpec;
 use dlc_protocol::parts::{PartsSpec, SourceColumns};
 use dlc_protocol::results::PartKind;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::selection::Format;
+use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::JobId;
 use rangemap::RangeSet;
 

@@ -20,25 +20,30 @@
 //! the rest, so the digest of the head covers the whole file. The index of a table's part also has
 //! a digest of the Parquet footer alone, which can thus be verified without reading the rows.
 
-use dlc_protocol::held::PartFormat;
+pub(crate) mod footer;
+pub(crate) mod index;
+pub(crate) mod part_reader;
+pub(crate) mod stored_index;
+
+use dlc_protocol::encoding::stored::decode_untrusted;
 use dlc_protocol::job::OutputSpec;
-use dlc_protocol::listing::ByteRange;
 use dlc_protocol::model::ModelRecord;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{DestinationFile, PartFile, SourceColumns};
 use dlc_protocol::results::Row;
-use dlc_protocol::stored::decode_untrusted;
+use dlc_protocol::scheduler::held::PartFormat;
+use dlc_protocol::source::listing::ByteRange;
 use dlc_protocol::types::Digest;
 use dlc_protocol::{decode, encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::footer::FooterDigest;
+pub use self::index::PartIndex;
+use self::index::{IndexStart, Lengths};
+use self::part_reader::PartReader;
+pub use self::stored_index::StoredIndex;
 use crate::environment::{Cause, Encoder, Storage, StorageError, TableLayout};
-use crate::footer::FooterDigest;
-pub use crate::index::PartIndex;
-use crate::index::{IndexStart, Lengths};
-use crate::part_reader::PartReader;
-pub use crate::stored_index::StoredIndex;
 
 /// The maximum size of a part, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
@@ -329,7 +334,7 @@ impl PartIndex {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::kept::{KeptColumn, KeptType};
+    use dlc_protocol::source::kept::{KeptColumn, KeptType};
 
     use super::*;
 

@@ -1,15 +1,18 @@
 //! What a table remembers of its runs, and which further runs it accepts.
 
+pub(crate) mod recipe;
+pub(crate) mod roots;
+
 use dlc_protocol::job::SourceSpec;
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
-use dlc_protocol::selection::{Format, join_glob, literal_start, split_root};
+use dlc_protocol::source::selection::{Format, join_glob, literal_start, split_root};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use self::recipe::Recipe;
+use self::roots::Roots;
 use crate::error::WriteError;
 use crate::orders::WriterOrders;
-use crate::recipe::Recipe;
-use crate::roots::Roots;
 
 /// The model, options and dataset of a table. They are stored in `_manifest.json` and in the file
 /// of the table lease.
@@ -37,10 +40,10 @@ pub(crate) struct Settings {
     roots: Vec<String>,
     /// The index of the latest run's root in `roots`.
     root_index: usize,
-    /// The baseline against which [`shrinking`](crate::shrinking) measures how many results (rows
-    /// that are not errors) a run would lose. Each completed run sets it to the table's number of
-    /// results, unless that run was kept from shrinking the table. `None` in a new table, and in a
-    /// table of release 0.2.
+    /// The baseline against which [`shrinking`](crate::maintenance::shrinking) measures how many
+    /// results (rows that are not errors) a run would lose. Each completed run sets it to the
+    /// table's number of results, unless that run was kept from shrinking the table. `None` in a
+    /// new table, and in a table of release 0.2.
     pub(crate) baseline_results: Option<u64>,
 }
 

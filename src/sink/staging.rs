@@ -1,19 +1,19 @@
 //! A worker's side of adding a part to a table: it stages the part in the destination.
 //!
-//! A worker needs no [table lease](crate::table_lease), because readers ignore staged files, and
-//! only the writer renames them. So a worker that is paused at any step can leave only a staged
+//! A worker needs no [table lease](crate::table::table_lease), because readers ignore staged files,
+//! and only the writer renames them. So a worker that is paused at any step can leave only a staged
 //! file, which the next holder of the lease deletes.
 
-use dlc_protocol::held::{PartOrder, StagingArea};
 use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::results::PartKind;
+use dlc_protocol::scheduler::held::{PartOrder, StagingArea};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{Blob, Digest};
 
-use crate::contents::read_json;
 use crate::environment::{Storage, StorageError};
 use crate::part::head_of;
-use crate::table_lease::TableLeaseRecord;
+use crate::storage::contents::read_json;
+use crate::table::table_lease::TableLeaseRecord;
 
 /// Why a worker cannot stage a part. Each message can follow "cannot write to DESTINATION: ".
 #[derive(Debug, thiserror::Error)]

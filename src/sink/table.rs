@@ -1,13 +1,20 @@
 //! What a writer keeps in memory about the parts of its table.
 
+pub(crate) mod deferred;
+pub(crate) mod destination;
+pub(crate) mod earlier;
+pub(crate) mod index_reader;
+pub(crate) mod manifest;
+pub(crate) mod table_lease;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use dlc_protocol::kept;
 use dlc_protocol::parts::{PartFile, PartName, PartsSummary, RunSummary, SourceColumns};
+use dlc_protocol::source::kept;
 use rangemap::RangeSet;
 
-use crate::index::{Lengths, PartIndex, Span};
+use crate::part::index::{Lengths, PartIndex, Span};
 
 /// A part of the table and its index. To save memory, the index lacks the name hashes and the true
 /// labels, which have an element per row.

@@ -1,9 +1,15 @@
 //! The *writer* of a job: the state machine, on one node at a time, that changes the job's table.
 //!
 //! A step that fails transiently, as when a bucket throttles requests, is repeated after a pause
-//! and with fewer accesses at once. The writer keeps its [table lease](crate::table_lease) and its
-//! state meanwhile. After any other failure that a retry may fix, such as a full disk, the writer
-//! drops what it knows about the files and acquires the next lease, as a successor would.
+//! and with fewer accesses at once. The writer keeps its [table lease](crate::table::table_lease)
+//! and its state meanwhile. After any other failure that a retry may fix, such as a full disk, the
+//! writer drops what it knows about the files and acquires the next lease, as a successor would.
+
+pub(crate) mod admission;
+pub(crate) mod adoption;
+pub(crate) mod closing;
+pub(crate) mod opening;
+pub(crate) mod session;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,15 +18,15 @@ use std::time::Duration;
 use dlc_protocol::parts::{WriterActivity, WriterStatus};
 use dlc_protocol::types::{JobId, Time};
 
-use crate::admission::{Admission, Decision};
-use crate::batches::Batches;
-use crate::earlier::EarlierRows;
+use self::admission::{Admission, Decision};
+use self::session::{Progress, Session};
 use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::orders::{Goal, PendingPart, WriterOrders};
-use crate::pacing::Pacing;
-use crate::session::{Progress, Session};
-use crate::table_lease::TABLE_LEASE_TIME;
+use crate::storage::batches::Batches;
+use crate::storage::pacing::Pacing;
+use crate::table::earlier::EarlierRows;
+use crate::table::table_lease::TABLE_LEASE_TIME;
 
 /// The interval between polls of the table lease while another job holds it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,7 +61,7 @@ pub struct Writer {
     state: State,
     status: WriterStatus,
     /// Whether this writer has failed to read a staged part, so that workers must use SDFS instead.
-    /// See [`Adopted::is_staging_broken`](crate::adoption::Adopted::is_staging_broken).
+    /// See [`Adopted::is_staging_broken`](crate::writer::adoption::Adopted::is_staging_broken).
     is_staging_broken: bool,
     /// The lookup index of the rows of earlier runs, until it is moved into a `WriterReport`.
     earlier: Option<Arc<EarlierRows>>,

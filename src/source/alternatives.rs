@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use dlc_protocol::selection::{Format, Selection, literal_start};
+use dlc_protocol::source::selection::{Format, Selection, literal_start};
 
 use crate::braces::{self, Choice};
 use crate::error::RootError;

@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use dlc_protocol::listing::RelativePath;
+use dlc_protocol::source::listing::RelativePath;
 
 use crate::error::RootError;
 use crate::source::Source;

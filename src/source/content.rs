@@ -1,8 +1,8 @@
 //! Errors in the content of a shard. They are defined here and not in the `shards` module, because
 //! the `error` module needs them too.
 
-use dlc_protocol::address::redact;
-use dlc_protocol::kept::TypeConflict;
+use dlc_protocol::source::address::redact;
+use dlc_protocol::source::kept::TypeConflict;
 use parquet::errors::ParquetError;
 use serde::{Deserialize, Serialize};
 

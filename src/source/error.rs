@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_image::ImageError;
-use dlc_protocol::address::is_in_bucket;
-use dlc_protocol::listing::{Access, RelativePath};
-use dlc_protocol::scheme::SchemeError;
-use dlc_protocol::selection::{UnsupportedFormat, glob_like};
+use dlc_protocol::source::address::is_in_bucket;
+use dlc_protocol::source::listing::{Access, RelativePath};
+use dlc_protocol::source::scheme::SchemeError;
+use dlc_protocol::source::selection::{UnsupportedFormat, glob_like};
 use dlc_sandbox::SandboxError;
 use rustix::io::Errno;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_image::{Format, ImageError};
-use dlc_protocol::listing::FilePart;
+use dlc_protocol::source::listing::FilePart;
 
 use crate::directory::Root;
 use crate::error::{FileError, RootError, SourceError};

@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::io::{Read, Take};
 use std::sync::{Arc, LazyLock};
 
-use dlc_protocol::listing::{FilePart, RelativePath};
 use dlc_protocol::outcome::TEXT_MAX;
+use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, SourceError};

@@ -9,10 +9,10 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
-use dlc_protocol::address::is_url;
-use dlc_protocol::listing::{Cursor, FilePart, FileStamp, Locator, RelativePath};
 use dlc_protocol::results::RowImage;
-use dlc_protocol::selection::{Format, Selection};
+use dlc_protocol::source::address::is_url;
+use dlc_protocol::source::listing::{Cursor, FilePart, FileStamp, Locator, RelativePath};
+use dlc_protocol::source::selection::{Format, Selection};
 use dlc_util::small_lru::SmallLru;
 
 use crate::error::{FileError, SourceError};

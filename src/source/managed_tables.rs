@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::listing::RelativePath;
-use dlc_protocol::selection::Format;
+use dlc_protocol::source::listing::RelativePath;
+use dlc_protocol::source::selection::Format;
 
 use crate::error::RootError;
 use crate::progress::record_progress;

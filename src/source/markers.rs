@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use dlc_protocol::address::{is_below, is_in_bucket};
 use dlc_protocol::parts::{
     DestinationFile, Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, RunId, Sight,
 };
+use dlc_protocol::source::address::{is_below, is_in_bucket};
 use dlc_sink::{Site, Storage, StorageError, describe_fault, newest_table_lease};
 use dlc_util::progress;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};

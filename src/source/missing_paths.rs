@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::listing::ListedFile;
 use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::selection::literal_start;
+use dlc_protocol::source::listing::ListedFile;
+use dlc_protocol::source::selection::literal_start;
 
 use crate::error::RootError;
 use crate::glob::{compile, each_number, each_series, has_range, is_literal};

@@ -4,8 +4,8 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-pub use dlc_protocol::selection::has_image_extension;
-use dlc_protocol::selection::{Format, UnsupportedFormat};
+pub use dlc_protocol::source::selection::has_image_extension;
+use dlc_protocol::source::selection::{Format, UnsupportedFormat};
 
 /// Returns whether `name` is hidden, or names a thumbnail cache, a trash or a snapshot directory.
 pub fn is_ignored_name(name: &OsStr) -> bool {

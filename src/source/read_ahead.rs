@@ -4,7 +4,7 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use dlc_protocol::listing::{Cursor, ListedPage};
+use dlc_protocol::source::listing::{Cursor, ListedPage};
 
 use crate::error::RootError;
 use crate::listing::Listing;

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::address::{is_in_bucket, is_url};
-use dlc_protocol::listing::{FileStamp, ListedFile, ListedPage, Locator};
+use dlc_protocol::source::address::{is_in_bucket, is_url};
+use dlc_protocol::source::listing::{FileStamp, ListedFile, ListedPage, Locator};
 
 use crate::error::SourceError;
 use crate::progress::{record_progress, without_stalling};

@@ -5,7 +5,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use dlc_protocol::selection::Format;
+use dlc_protocol::source::selection::Format;
 
 use crate::glob::Glob;
 use crate::names::{has_data_extension, has_image_extension, is_hidden_by_spark, shard_format};

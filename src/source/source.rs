@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::listing::{FilePart, Locator, RelativePath};
 use dlc_protocol::parts::{DestinationFile, SettingsTag};
-use dlc_protocol::selection::{Format, Selection, literal_start};
+use dlc_protocol::source::listing::{FilePart, Locator, RelativePath};
+use dlc_protocol::source::selection::{Format, Selection, literal_start};
 
 use crate::directory::Root;
 use crate::error::{FileError, RootError, SourceError};

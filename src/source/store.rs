@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use dlc_protocol::listing::{FilePart, FileStamp, RelativePath};
-use dlc_protocol::omissions::Skipped;
+use dlc_protocol::source::listing::{FilePart, FileStamp, RelativePath};
+use dlc_protocol::source::omissions::Skipped;
 
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;

@@ -7,11 +7,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::address::{is_in_bucket, normalize_root};
-use dlc_protocol::json::{self, JsonKind};
-use dlc_protocol::listing::{FilePart, RelativePath};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::model::{ModelRecord, RecordKind};
 use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::source::address::{is_in_bucket, normalize_root};
+use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_table::{Footer, TableFormat};
 
 use crate::directory::Root;

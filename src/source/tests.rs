@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use dlc_protocol::listing::{Access, Cursor, FilePart, FileStamp, PAGE_INPUTS_MAX, RelativePath};
-use dlc_protocol::omissions::Group;
-use dlc_protocol::selection::{Selection, split_glob};
+use dlc_protocol::source::listing::{
+    Access, Cursor, FilePart, FileStamp, PAGE_INPUTS_MAX, RelativePath,
+};
+use dlc_protocol::source::omissions::Group;
+use dlc_protocol::source::selection::{Selection, split_glob};
 use rustix::fs::{CWD, FileType, Mode};
 use tempfile::TempDir;
 

@@ -9,7 +9,9 @@
 //! A repeated run assumes that equal stamps mean equal contents anyway, so it compares only the
 //! stamps.
 
-use dlc_protocol::listing::{Access, FilePart, FileStamp, RelativePath, WITNESSES_MAX, Witness};
+use dlc_protocol::source::listing::{
+    Access, FilePart, FileStamp, RelativePath, WITNESSES_MAX, Witness,
+};
 use dlc_protocol::types::Digest;
 
 use crate::error::{FileError, RootError, SourceError};

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::address::{is_below, is_in_bucket, normalize_root};
-use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::source::address::{is_below, is_in_bucket, normalize_root};
+use dlc_protocol::source::listing::ByteRange;
 use dlc_sink::{Storage, StorageError};
 
 use crate::bucket::BucketDestination;

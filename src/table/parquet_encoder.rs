@@ -2,9 +2,9 @@
 
 use arrow_array::{RecordBatch, make_array};
 use arrow_schema::{Schema as ArrowSchema, SchemaRef};
-use dlc_protocol::kept::Slots;
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::precision::Precision;
+use dlc_protocol::model::precision::Precision;
+use dlc_protocol::source::kept::Slots;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{
     ARROW_SCHEMA_META_KEY, ArrowSchemaConverter, ArrowWriter, encode_arrow_schema,

@@ -1,7 +1,7 @@
 //! The values of one row, and their encoding as [`RowBytes`].
 
-use dlc_protocol::kept::Extent;
 use dlc_protocol::outcome::{Outcome, RowBytes};
+use dlc_protocol::source::kept::Extent;
 use serde::{Deserialize, Serialize};
 
 /// The value of one column in one row.

@@ -6,7 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_sandbox::{
     Hardware, OnDemandSandbox, SandboxError, Server, TimeLimit, limit_resident_memory,
 };

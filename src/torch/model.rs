@@ -6,7 +6,7 @@ use dlc_inference::runner::{Images, Model, Readiness};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::{self, EMBEDDING, NamedTensors, PROBABILITIES};
-use dlc_protocol::precision::Arithmetic;
+use dlc_protocol::model::precision::Arithmetic;
 use rayon::prelude::*;
 use tch::{Cuda, Device, Kind, TchError, Tensor};
 

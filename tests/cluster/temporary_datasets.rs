@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
 
-use dlc_protocol::datasets::TEMPORARY_TTL;
+use dlc_protocol::source::datasets::TEMPORARY_TTL;
 use image::{Rgb, RgbImage};
 use test_support::onnx::columns;
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};

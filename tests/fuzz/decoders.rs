@@ -14,12 +14,12 @@ use dlc_model::manifest::Manifest;
 use dlc_model::onnx;
 use dlc_node::state::ReplicatedState;
 use dlc_protocol::client::{ConnectionRequest, Reply, Request};
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::log::LogCommand;
 use dlc_protocol::membership::{MembershipReply, MembershipRequest};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, PeerMessage, Purpose};
 use dlc_protocol::results::Row;
-use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,

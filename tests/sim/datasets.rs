@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply, Request};
-use dlc_protocol::datasets::{DatasetCommand, DatasetEntry, DatasetUpload};
+use dlc_protocol::source::datasets::{DatasetCommand, DatasetEntry, DatasetUpload};
 use dlc_protocol::types::{BlobId, FileName, RequestId, Rng, Time};
 
 use crate::event_loop::Sim;

@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 
 use dlc_protocol::client::JobStatus;
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::parts::WriterEvent;
 use dlc_protocol::results::{ResultSummary, Row, page_name, stored_parts_prefix};
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::scheduler::splits::SplitContent;
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::splits::SplitContent;
-use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{FileName, JobId, REPLICAS};
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::jobs::Job;

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::leases::InputRef;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::task::Task;
+use dlc_protocol::scheduler::leases::InputRef;
+use dlc_protocol::scheduler::task::Task;
 use dlc_protocol::types::{JobId, Time};
 
 use crate::event_loop::Sim;

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_node::io::{JobFileUpload, NodeEvent};
-use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::leases::InputRef;
-use dlc_protocol::listing::{ListedFile, Locator};
+use dlc_protocol::encoding::stored::Stored as _;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::outcome::{Outcome, RowBytes};
+use dlc_protocol::scheduler::leases::InputRef;
+use dlc_protocol::scheduler::task::{Task, TaskInput, TaskResult};
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
-use dlc_protocol::stored::Stored as _;
-use dlc_protocol::task::{Task, TaskInput, TaskResult};
+use dlc_protocol::source::listing::{ListedFile, Locator};
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, NodeId, Time};
 use dlc_raft::LogWrite;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::leases::InputRef;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::task::{Task, TaskInput};
+use dlc_protocol::scheduler::leases::InputRef;
+use dlc_protocol::scheduler::task::{Task, TaskInput};
 use dlc_protocol::types::{Digest, JobId};
 
 use crate::event_loop::Sim;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dlc_protocol::client::JobStatus;
 use dlc_protocol::job::JobSpec;
-use dlc_protocol::precision::{Arithmetic, ArithmeticChoice, Precision};
+use dlc_protocol::model::precision::{Arithmetic, ArithmeticChoice, Precision};
 
 use crate::clients::model_key;
 use crate::faults::Fault;

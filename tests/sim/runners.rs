@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStatus, JobSummary};
-use dlc_protocol::failure::{Failure, Fault, RECOVERY_TIME_MAX};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::JobControl;
+use dlc_protocol::scheduler::failure::{Failure, Fault, RECOVERY_TIME_MAX};
 use dlc_protocol::types::{JobId, Time};
 
 use crate::event_loop::Sim;

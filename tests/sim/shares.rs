@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
-use dlc_protocol::listing::{
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::task::Listed;
+use dlc_protocol::source::listing::{
     Access, Cursor, CursorId, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage,
     Locator, RelativePath, ShardFailure, SharedFile, Source, Survey, Witness,
 };
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::selection::Selection;
-use dlc_protocol::task::Listed;
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::{Digest, JobId, Rng, Time};
 
 use crate::event_loop::Sim;

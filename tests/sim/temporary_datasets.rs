@@ -7,10 +7,10 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use dlc_protocol::client::UploadRequest;
-use dlc_protocol::datasets::{
+use dlc_protocol::job::{JobSpec, SourceSpec};
+use dlc_protocol::source::datasets::{
     DatasetCommand, DatasetEntry, DatasetUpload, RENEWAL_INTERVAL, TEMPORARY_TTL,
 };
-use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::types::{FileName, FileRole};
 use test_checkers::Failure;
 

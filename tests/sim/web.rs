@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
-use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
-use dlc_protocol::listing::{ListRequest, ListedPage, Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_protocol::source::listing::{ListRequest, ListedPage, Locator, SharedFile};
 use dlc_protocol::types::{Digest, JobId, Time};
 use dlc_scheduler::jobs::Job;
 

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dlc_image::{Format, ImageError};
-use dlc_protocol::datasets::DATASET_FILES_MAX;
-use dlc_protocol::listing::RelativePath;
-use dlc_protocol::patterns::{Pattern, compare_natural};
+use dlc_protocol::source::datasets::DATASET_FILES_MAX;
+use dlc_protocol::source::listing::RelativePath;
+use dlc_protocol::source::patterns::{Pattern, compare_natural};
 use dlc_protocol::types::{FileName, FileRole};
 use dlc_source::names::has_image_extension;
 use dlc_source::{

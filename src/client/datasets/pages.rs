@@ -4,7 +4,7 @@
 //! over the SDFS files, in which `cat.jpg` means `cat*.jpg`.
 
 use dlc_protocol::client::{ReadRequest, Reply};
-use dlc_protocol::datasets::DatasetFile;
+use dlc_protocol::source::datasets::DatasetFile;
 use dlc_protocol::types::{FileName, RequestId};
 
 use crate::error::{ErrorKind, OperationError};

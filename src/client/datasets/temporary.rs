@@ -1,4 +1,4 @@
-//! Uploads local images for one job, as a [temporary dataset](dlc_protocol::datasets).
+//! Uploads local images for one job, as a [temporary dataset](dlc_protocol::source::datasets).
 //!
 //! The cluster deletes such a dataset when its job ends, or if the client stops renewing it before
 //! the job is submitted. The images are listed and read by the same code with which a node reads
@@ -10,12 +10,12 @@ use std::path::Path;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use dlc_protocol::client::{Refusal, UploadRequest};
-use dlc_protocol::datasets::{
+use dlc_protocol::source::datasets::{
     DatasetCommand, DatasetRefusal, DatasetUpload, Original, RENEWAL_INTERVAL, TEMPORARY_TTL,
 };
-use dlc_protocol::listing::{Cursor, ListedFile, ListedPage};
-use dlc_protocol::omissions::Skipped;
-use dlc_protocol::selection::Selection;
+use dlc_protocol::source::listing::{Cursor, ListedFile, ListedPage};
+use dlc_protocol::source::omissions::Skipped;
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::{FileName, JobId};
 use dlc_source::{Listing, RootError, Source};
 use dlc_util::progress;

@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use dlc_protocol::client::{PUT_FILES_MAX, Refusal, Reply};
-use dlc_protocol::datasets::{DatasetCommand, DatasetEntry, DatasetUpload, Original};
-use dlc_protocol::omissions::Skipped;
+use dlc_protocol::source::datasets::{DatasetCommand, DatasetEntry, DatasetUpload, Original};
+use dlc_protocol::source::omissions::Skipped;
 use dlc_protocol::types::{Blob, BlobId, FileName, Version};
 use indicatif::ProgressBar;
 

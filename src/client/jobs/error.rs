@@ -1,6 +1,6 @@
 //! Why the rows of a job cannot be read.
 
-use dlc_protocol::stored::FormatError;
+use dlc_protocol::encoding::stored::FormatError;
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::error::{ErrorKind, OperationError};

@@ -7,9 +7,9 @@
 use std::time::{Duration, Instant};
 
 use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
+use dlc_protocol::encoding::stored::Stored;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::stored::Stored;
 use dlc_protocol::types::{FileName, JobId};
 
 use super::error::ResultsError;

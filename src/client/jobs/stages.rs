@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use dlc_protocol::client::JobSummary;
-use dlc_protocol::precision::Arithmetic;
-use dlc_protocol::stages::{NodeWork, Stage, StageTimes};
+use dlc_protocol::metrics::stages::{NodeWork, Stage, StageTimes};
+use dlc_protocol::model::precision::Arithmetic;
 use dlc_protocol::types::NodeId;
 use serde_json::{Map, Value, json};
 

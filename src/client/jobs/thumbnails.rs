@@ -6,7 +6,7 @@ use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_image::isolated;
 use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
 use dlc_protocol::results::{FileLocation, RowImage, SharedLocation};
-use dlc_protocol::selection::split_root;
+use dlc_protocol::source::selection::split_root;
 use dlc_protocol::types::{FileName, FileRole};
 
 use crate::{Client, ClientError, ask, transfer};

@@ -1,7 +1,7 @@
 //! Stores the manifests and weights of models in SDFS.
 //!
 //! These files are content-addressed, so models with the same weights share them. The cluster
-//! deletes them once nothing needs them: see [`dlc_protocol::publication`].
+//! deletes them once nothing needs them: see [`dlc_protocol::model::publication`].
 //!
 //! The cluster does not delete the files during their publication, which lasts from the start of
 //! the upload to the registration of the model or job that uses them.
@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::publication::PublicationCommand;
+use dlc_protocol::model::publication::PublicationCommand;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{Digest, FileName};
 

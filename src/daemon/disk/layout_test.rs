@@ -1,10 +1,10 @@
 //! Detects changes to the types that are serialized in a data directory or in a part.
 
 use dlc_node::state::ReplicatedState;
-use dlc_protocol::listing::ListedFile;
+use dlc_protocol::encoding::stored::{Stored, VERSION};
 use dlc_protocol::log::LogCommand;
 use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::stored::{Stored, VERSION};
+use dlc_protocol::source::listing::ListedFile;
 use dlc_protocol::types::Blob;
 use dlc_sink::part::{PartIndex, StoredIndex};
 use dlc_table::Value;

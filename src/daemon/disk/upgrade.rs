@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use dlc_node::state::ReplicatedState;
+use dlc_protocol::encoding::stored::{FormatError, Stored as _};
 use dlc_protocol::results::{RowSpan, stored_parts_prefix};
-use dlc_protocol::stored::{FormatError, Stored as _};
 use dlc_protocol::types::JobId;
 use dlc_raft::PersistentState;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::address::is_in_bucket;
 use dlc_protocol::parts::{
     AccessFault, Inspection, InspectionRequest, PlacedMarker, Sight, WriterActivity, WriterStatus,
 };
+use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::types::Time;
 use dlc_sink::{Goal, StorageError, WriterOrders, WriterReport};
 use dlc_source::Writable;

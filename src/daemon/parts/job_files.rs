@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_node::io::{JobFileUpload, NodeEvent};
-use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::listing::ListedFile;
+use dlc_protocol::encoding::stored::Stored as _;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::stored::Stored as _;
+use dlc_protocol::source::listing::ListedFile;
 use dlc_protocol::types::{Blob, Digest, JobId};
 use dlc_scheduler::job_file::JobFileContent;
 

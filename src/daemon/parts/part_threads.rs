@@ -12,8 +12,8 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::Sender;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::held::{PartFailure, PartOrder, PartReport, PartTarget, StagingArea};
 use dlc_protocol::results::{LoggedPart, PartKind, Row};
+use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget, StagingArea};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::JobId;
 use dlc_sink::part::encode_part;

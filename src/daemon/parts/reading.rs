@@ -2,8 +2,8 @@
 //! credentials for the destination.
 
 use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
-use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartName};
+use dlc_protocol::source::listing::ByteRange;
 use dlc_sink::{StorageError, list_parts, recorded_commits};
 use dlc_source::Writable;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification::{self};
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use dlc_predictor::decoder::Prepared;
 use dlc_protocol::job::OutputSpec;
-use dlc_protocol::leases::InputRef;
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::task::{Task, TaskInput};
+use dlc_protocol::scheduler::leases::InputRef;
+use dlc_protocol::scheduler::task::{Task, TaskInput};
 use dlc_protocol::types::{JobId, Time};
 use parking_lot::Mutex;
 

@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_predictor::decoder::{self, DecodeSpec, Decoded};
-use dlc_protocol::listing::{Locator, SharedFile};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::task::EncodedImage;
+use dlc_protocol::scheduler::task::EncodedImage;
+use dlc_protocol::source::listing::{Locator, SharedFile};
 use dlc_source::{Body, IoThreads, Operation, RootError, Shares, Source, SourceError};
 use dlc_util::compute_threads;
 

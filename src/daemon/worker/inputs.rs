@@ -10,12 +10,12 @@ use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_image::{FILE_BYTES_MAX, check_memory};
 use dlc_predictor::decoder::{self, DecodeSpec, Decoded};
 use dlc_protocol::job::Decoding;
-use dlc_protocol::leases::InputRef;
-use dlc_protocol::listing::SharedFile;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::leases::InputRef;
+use dlc_protocol::scheduler::task::{EncodedImage, TaskInput};
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::task::{EncodedImage, TaskInput};
+use dlc_protocol::source::listing::SharedFile;
 use dlc_protocol::types::{BlobId, Digest, Member, NodeId};
 use dlc_util::compute_threads;
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification::LabelSet;
-use dlc_protocol::task::Task;
+use dlc_protocol::scheduler::task::Task;
 use dlc_protocol::types::{BlobId, FileName};
 
 use crate::storage::reader::{ReadError, ReplicaReader};

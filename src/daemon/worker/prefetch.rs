@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dlc_predictor::Lookahead;
 use dlc_predictor::decoder::Prepared;
-use dlc_protocol::task::Task;
+use dlc_protocol::scheduler::task::Task;
 use dlc_protocol::types::Time;
 
 use super::inputs::{InputKey, LocatedInput, Preparation, batch_length};
@@ -130,10 +130,10 @@ impl Prefetcher {
 mod tests {
     use dlc_image::InputSpec;
     use dlc_protocol::job::Decoding;
-    use dlc_protocol::leases::InputRef;
     use dlc_protocol::model::ModelKey;
     use dlc_protocol::scheduler::AssignmentId;
-    use dlc_protocol::task::{Prefetch, TaskInput};
+    use dlc_protocol::scheduler::leases::InputRef;
+    use dlc_protocol::scheduler::task::{Prefetch, TaskInput};
     use dlc_protocol::types::{Blob, Digest, JobId, Term};
 
     use super::*;

@@ -22,7 +22,7 @@ use dlc_node::io::NodeEvent;
 use dlc_predictor::decoder::DecodeSpec;
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::task::{Task, TaskInput, TaskResult};
+use dlc_protocol::scheduler::task::{Task, TaskInput, TaskResult};
 use dlc_protocol::types::{Member, NodeId, Time};
 
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};

@@ -13,10 +13,12 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::downloads::DownloadOrder;
-use dlc_protocol::listing::{self, Access, Cursor, CursorId, ListRequest, ListedPage, Witness};
-use dlc_protocol::selection::{Selection, UPLOADED_BYTES_MAX};
-use dlc_protocol::task::{EncodedImage, Listed};
+use dlc_protocol::scheduler::downloads::DownloadOrder;
+use dlc_protocol::scheduler::task::{EncodedImage, Listed};
+use dlc_protocol::source::listing::{
+    self, Access, Cursor, CursorId, ListRequest, ListedPage, Witness,
+};
+use dlc_protocol::source::selection::{Selection, UPLOADED_BYTES_MAX};
 use dlc_protocol::types::{Digest, JobId};
 use dlc_source::{
     Decompressors, Downloader, Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares,

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use dlc_model::postprocess::maps::class_color;
-use dlc_protocol::address::redact;
 use dlc_protocol::results::ResultSummary;
+use dlc_protocol::source::address::redact;
 use dlc_util::progress;
 use dlc_util::terminal::counted;
 use indicatif::HumanCount;

@@ -4,9 +4,9 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use dlc_protocol::address::redact;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::results::{ResultSummary, RowImage};
+use dlc_protocol::source::address::redact;
 use dlc_util::progress;
 
 use crate::job::EndedJob;

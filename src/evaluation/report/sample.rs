@@ -1,11 +1,11 @@
 //! The part of a report that needs no ground truth: some results, and the first errors.
 
 use dlc_model::postprocess::{self, classification, maps};
-use dlc_protocol::address::redact;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::ResultSummary;
+use dlc_protocol::source::address::redact;
 use dlc_table::ColumnType;
 use dlc_util::terminal::counted;
 

@@ -8,7 +8,7 @@ use std::error::Error;
 use dlc_inference::RawRunner;
 use dlc_model::onnx;
 use dlc_model::tensor::{NamedTensors, Tensor};
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_util::terminal::detail;
 use serde::Deserialize;
 

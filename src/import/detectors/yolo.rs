@@ -5,7 +5,7 @@
 
 use dlc_model::manifest::{Detector, Layout, Role, YoloHead};
 use dlc_model::onnx::GraphInfo;
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 
 use super::error::DetectorError;
 use super::evidence::{Evidence, Found, ObservedOutput};

@@ -10,7 +10,7 @@ use std::path::Path;
 use dlc_model::manifest::{Activation, InputSpec, Manifest, Output, Role, TextEncoder};
 use dlc_model::onnx::{self, Ending, GraphInfo, GraphOutput, InputForm};
 use dlc_model::vector::is_distribution;
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 

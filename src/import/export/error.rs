@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use dlc_inference::DeviceError;
 use dlc_model::backend::BackendError;
 use dlc_model::onnx::OnnxError;
-use dlc_protocol::failure::Failure;
+use dlc_protocol::scheduler::failure::Failure;
 use dlc_tokenizer::TokenizerError;
 use dlc_util::cache::CacheError;
 use dlc_util::signals::Interrupted;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use dlc_model::linear::{LinearHead, stack_rows};
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::model::ModelOrigin;
 use dlc_tokenizer::TEXT_BYTES_MAX;
 use dlc_util::dirs;

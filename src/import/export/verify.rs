@@ -29,8 +29,8 @@ use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_predictor::decoder::Isolation;
 use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
+use dlc_protocol::model::precision::Precision;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::precision::Precision;
 
 use super::compare::{self, Mismatch, Prediction};
 use super::description::{Sample, read, read_floats};

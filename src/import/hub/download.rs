@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dlc_protocol::address::redact;
+use dlc_protocol::source::address::redact;
 use dlc_source::http;
 use dlc_util::progress;
 use dlc_util::signals::Interruptible;

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dlc_protocol::address::redact;
+use dlc_protocol::source::address::redact;
 use dlc_util::dirs;
 
 const ENDPOINT: &str = "https://huggingface.co";

@@ -4,8 +4,8 @@
 use std::collections::HashSet;
 
 use dlc_image::Geometry;
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::job::OutputSpec;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;

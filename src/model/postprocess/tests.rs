@@ -1,6 +1,6 @@
 //! Tests of the postprocessors, on handwritten tensors.
 
-use dlc_protocol::accuracy::Accuracy;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::results::Row;
 use ndarray::array;
 use serde_json::{Value, json};

@@ -7,16 +7,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::address::normalize_root;
 use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::datasets::DatasetCommand;
 use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::job::{JobSpec, SourceSpec};
 use dlc_protocol::log::Change;
+use dlc_protocol::model::publication::{PUBLICATION_FILES_MAX, PublicationCommand};
 use dlc_protocol::peer::{ForwardId, PeerMessage};
-use dlc_protocol::publication::{PUBLICATION_FILES_MAX, PublicationCommand};
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
+use dlc_protocol::source::address::normalize_root;
+use dlc_protocol::source::datasets::DatasetCommand;
 use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;

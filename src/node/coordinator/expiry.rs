@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::datasets::{DatasetCommand, TEMPORARY_TTL};
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::publication::PublicationCommand;
+use dlc_protocol::model::publication::PublicationCommand;
+use dlc_protocol::source::datasets::{DatasetCommand, TEMPORARY_TTL};
 use dlc_protocol::types::{FileName, RequestId, Time};
 
 use crate::context::Context;

@@ -9,15 +9,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::Refusal;
 use dlc_protocol::failpoints;
 use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::parts::{InspectionReply, LookupReply};
 use dlc_protocol::peer::ForwardId;
+use dlc_protocol::scheduler::splits::ReadReply;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
-use dlc_protocol::splits::ReadReply;
+use dlc_protocol::source::listing::{ListRequest, ListedFile, ListedPage};
 use dlc_protocol::types::{BlobId, FileName, Index, JobId, NodeId, ServerId};
 use dlc_scheduler::job_file::JobFile;
 use dlc_scheduler::jobs::Job;

@@ -4,19 +4,19 @@
 
 use std::net::SocketAddr;
 
-use dlc_protocol::address::is_below;
 use dlc_protocol::client::{
     JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
-use dlc_protocol::datasets::{DatasetFile, DatasetPage};
 use dlc_protocol::log::Change;
-use dlc_protocol::omissions::Omissions;
-use dlc_protocol::patterns::{Pattern, PatternError};
 use dlc_protocol::results::{RowSpan, stored_parts_prefix};
 use dlc_protocol::scheduler::{JobCommand, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
-use dlc_protocol::selection::split_root;
+use dlc_protocol::source::address::is_below;
+use dlc_protocol::source::datasets::{DatasetFile, DatasetPage};
+use dlc_protocol::source::omissions::Omissions;
+use dlc_protocol::source::patterns::{Pattern, PatternError};
+use dlc_protocol::source::selection::split_root;
 use dlc_protocol::types::{DiskState, FileName, JobId};
 use dlc_scheduler::jobs::Job;
 use dlc_sdfs::catalog::VersionRecord;

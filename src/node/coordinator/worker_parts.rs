@@ -1,4 +1,5 @@
-//! Carries out the scheduler's requests for [parts that workers write](dlc_protocol::held).
+//! Carries out the scheduler's requests for [parts that workers
+//! write](dlc_protocol::scheduler::held).
 //!
 //! The coordinator retransmits the order until the worker reports the part. A part in SDFS then
 //! gets its missing replicas. One log entry commits the part. If a takeover interrupts this, the
@@ -7,8 +8,8 @@
 use std::time::Duration;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_protocol::results::{LoggedPart, RowSpan};
+use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::{BlobId, Index, JobId, NodeId, Time};

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use dlc_protocol::client::{Refusal, Reply};
 use dlc_protocol::job::JobSpec;
+use dlc_protocol::model::publication::PublicationCommand;
 use dlc_protocol::model::{FileRef, Model};
-use dlc_protocol::publication::PublicationCommand;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::types::{ClusterId, Digest, FileName, RequestId, WallTime};

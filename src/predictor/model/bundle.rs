@@ -8,7 +8,7 @@ use dlc_image::View;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::{ExtraModel, Manifest};
 use dlc_model::postprocess;
-use dlc_protocol::precision::Precision;
+use dlc_protocol::model::precision::Precision;
 use dlc_table::{Record, Value};
 
 use super::{BatchError, LoadedModel, PassContext, RowSpec};

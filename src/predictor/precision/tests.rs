@@ -8,7 +8,7 @@ use dlc_model::backend::{BackendError, BackendLoader, Bfloat16Obstacle, Placemen
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
-use dlc_protocol::precision::Precision;
+use dlc_protocol::model::precision::Precision;
 use dlc_sandbox::SandboxError;
 
 use super::*;

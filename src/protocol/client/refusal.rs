@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::is_in_bucket;
-use crate::datasets::DatasetRefusal;
 use crate::membership::{JoinRefusal, JoinStatus};
-use crate::patterns::PatternError;
 use crate::scheduler::LoadFailure;
-use crate::text::list;
+use crate::source::address::is_in_bucket;
+use crate::source::datasets::DatasetRefusal;
+use crate::source::patterns::PatternError;
+use crate::types::text::list;
 use crate::types::{FileName, JobId, ModelName, NodeId, Version};
 
 /// Why a request was not executed. Nothing has changed, unless the variant says otherwise.

@@ -1,7 +1,7 @@
 //! Strips the signature from a presigned URL, so that signing it again does not make it a new
 //! input.
 
-use crate::address::is_url;
+use crate::source::address::is_url;
 
 /// The query parameters of each signing scheme, in lower case. A scheme applies only if its first
 /// parameter is present, because a name such as `se` may select the image on another server. A

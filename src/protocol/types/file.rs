@@ -30,9 +30,10 @@ pub enum FileRole {
     /// A file that lists some of this job's inputs, or stores some of its rows: `JOB.csv/…`.
     JobPart(JobId),
     /// A model's manifest or weights, `models/DIGEST.EXTENSION`. Only a client that is [adding a
-    /// model](crate::publication) writes it, and it is deleted once nothing needs it.
+    /// model](crate::model::publication) writes it, and it is deleted once nothing needs it.
     Model,
-    /// A [temporary dataset](crate::datasets), or a file below its name, which is deleted with it.
+    /// A [temporary dataset](crate::source::datasets), or a file below its name, which is deleted
+    /// with it.
     Temporary,
     /// No file may have this name, because it could be mistaken for a result file: `007.csv`.
     Reserved,

@@ -1,4 +1,4 @@
-"""Runs an ONNX file in a dlc sandbox. src/cli/onnx_session.rs describes the protocol."""
+"""Runs an ONNX file in a dlc sandbox. src/cli/local/onnx_session.rs describes the protocol."""
 
 from __future__ import annotations
 

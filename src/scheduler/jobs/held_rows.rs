@@ -1,9 +1,9 @@
-//! What the log knows about the rows that one worker [holds](dlc_protocol::held): it has them in
-//! memory, and has not written them yet.
+//! What the log knows about the rows that one worker [holds](dlc_protocol::scheduler::held): it has
+//! them in memory, and has not written them yet.
 
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::scheduler::input_set::InputSet;
 use serde::{Deserialize, Serialize};
 
 /// The rows of one job that one worker holds.

@@ -6,13 +6,13 @@ use std::num::NonZero;
 use std::sync::Arc;
 
 use super::listing::Listing;
-use dlc_protocol::datasets::Original;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::listing::Source;
-use dlc_protocol::omissions::Skipped;
 use dlc_protocol::parts::{Identity, ReplacedRows};
 use dlc_protocol::results::{FileLocation, SharedLocation};
-use dlc_protocol::selection::Selection;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::source::datasets::Original;
+use dlc_protocol::source::listing::Source;
+use dlc_protocol::source::omissions::Skipped;
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::{Blob, BlobId};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};

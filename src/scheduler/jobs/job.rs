@@ -1,26 +1,26 @@
 //! The replicated state of one job. The module `rows` implements the life cycle of the job's rows.
 //!
-//! A new row is logged or [held](dlc_protocol::held), and is sealed once its part is committed.
-//! With `--out DIR/`, the writer then moves the parts into the table.
+//! A new row is logged or [held](dlc_protocol::scheduler::held), and is sealed once its part is
+//! committed. With `--out DIR/`, the writer then moves the parts into the table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStats, JobStatus};
-use dlc_protocol::held::{PartFormat, TableFormat};
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::encoding::stored::since;
 use dlc_protocol::job::JobSpec;
+use dlc_protocol::metrics::accuracy::Accuracy;
+use dlc_protocol::metrics::stages::JobStages;
+use dlc_protocol::metrics::task_times::TaskTimes;
+use dlc_protocol::model::precision::ArithmeticChoices;
 use dlc_protocol::model::{FileRef, Model};
-use dlc_protocol::omissions::{Omissions, Skipped, Tally};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::precision::ArithmeticChoices;
 use dlc_protocol::results::LoggedPart;
+use dlc_protocol::scheduler::held::{PartFormat, TableFormat};
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{Canary, FinishedTask};
-use dlc_protocol::selection::Format;
-use dlc_protocol::stages::JobStages;
-use dlc_protocol::stored::since;
-use dlc_protocol::task_times::TaskTimes;
+use dlc_protocol::source::omissions::{Omissions, Skipped, Tally};
+use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
 
@@ -153,7 +153,7 @@ impl Job {
     }
 
     /// Returns whether each row goes into the log, which gives it to the standbys at once. The rows
-    /// of any other job are [held](dlc_protocol::held) in their workers' memory.
+    /// of any other job are [held](dlc_protocol::scheduler::held) in their workers' memory.
     pub fn logs_rows(&self) -> bool {
         // A logged row has only the index of its input, and only the node that reads a shard knows
         // the names of the images in it.

@@ -1,17 +1,17 @@
 //! The replicated state of listing a root: its cursors, and its unfinished
-//! [splits](dlc_protocol::splits).
+//! [splits](dlc_protocol::scheduler::splits).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::kept;
-use dlc_protocol::listing::{Cursor, CursorId, Source};
-use dlc_protocol::omissions::Skipped;
-use dlc_protocol::selection::join_glob;
-use dlc_protocol::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::stored::since;
+use dlc_protocol::encoding::stored::since;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
+use dlc_protocol::source::kept;
+use dlc_protocol::source::listing::{Cursor, CursorId, Source};
+use dlc_protocol::source::omissions::Skipped;
+use dlc_protocol::source::selection::join_glob;
 use dlc_protocol::types::{BlobId, Digest};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};

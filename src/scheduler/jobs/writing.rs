@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::leases::TableRun;
 use dlc_protocol::parts::{Opened, PartsProgress, PartsSummary, WriterEvent};
-use dlc_protocol::selection::{Format, Run, Selection};
+use dlc_protocol::scheduler::leases::TableRun;
+use dlc_protocol::source::selection::{Format, Run, Selection};
 use dlc_protocol::types::{BlobId, NodeId};
 use serde::{Deserialize, Serialize};
 

@@ -2,12 +2,12 @@
 //! lost files, and the reasons that a waiting job reports.
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::held::PartFailure;
 use dlc_protocol::job::OutputSpec;
-use dlc_protocol::listing::Access;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::held::PartFailure;
+use dlc_protocol::scheduler::task::TaskResult;
 use dlc_protocol::scheduler::{JobControl, WorkerStatus};
-use dlc_protocol::task::TaskResult;
+use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::{Digest, JobId, Rng, Time};
 use test_fixtures::{blob, inputs};
 

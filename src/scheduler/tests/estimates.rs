@@ -2,10 +2,10 @@
 
 use std::num::NonZero;
 
-use dlc_protocol::listing::{Cursor, CursorId, Findings, ListedPage};
 use dlc_protocol::parts::{Identity, InputState, NamedIdentity, Verdict};
-use dlc_protocol::selection::Selection;
-use dlc_protocol::splits::{LoggedSplit, SplitContent};
+use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
+use dlc_protocol::source::listing::{Cursor, CursorId, Findings, ListedPage};
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::Digest;
 
 use super::lockstep::JOB;

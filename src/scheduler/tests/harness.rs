@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::task::{Task, TaskResult};
 use dlc_protocol::scheduler::{FinishedTask, JobControl, SchedulerMessage, WorkerReport};
-use dlc_protocol::task::{Task, TaskResult};
 use dlc_protocol::types::{BlobId, Incarnation, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{inputs, model, node};
 

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use dlc_protocol::held::{
-    HoldOrder, PART_BYTES, PartFailure, PartOrder, PartReport, PartTarget, StagingArea,
-};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_protocol::parts::RunId;
 use dlc_protocol::results::{LoggedPart, RowSpan};
 use dlc_protocol::scheduler::JobControl;
+use dlc_protocol::scheduler::held::{
+    HoldOrder, PART_BYTES, PartFailure, PartOrder, PartReport, PartTarget, StagingArea,
+};
 use dlc_protocol::types::{BlobId, JobId, Time, WallTime};
 use test_fixtures::{blob, inputs, row};
 

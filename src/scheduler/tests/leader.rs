@@ -7,10 +7,10 @@ use std::time::Duration;
 use dlc_protocol::FRAME_MAX;
 use dlc_protocol::client::JobStats;
 use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::task::{Task, TaskResult};
 use dlc_protocol::scheduler::{
     Assignment, FinishedTask, LoggedRow, RunningTask, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::task::{Task, TaskResult};
 use dlc_protocol::types::{BlobId, JobId, NodeId, Term, Time};
 use test_fixtures::{model, node};
 

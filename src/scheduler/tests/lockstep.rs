@@ -7,19 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::accuracy::Accuracy;
-use dlc_protocol::held::{PartOrder, PartReport, PartTarget, StagingArea};
 use dlc_protocol::job::{JobSpec, OutputSpec, SinkSpec};
-use dlc_protocol::listing::{
+use dlc_protocol::metrics::accuracy::Accuracy;
+use dlc_protocol::parts::{Opened, PartsSpec, RunId, SettingsTag, WriterEvent};
+use dlc_protocol::results::{PartKind, Row};
+use dlc_protocol::scheduler::held::{PartOrder, PartReport, PartTarget, StagingArea};
+use dlc_protocol::scheduler::task::{Listed, Task, TaskResult};
+use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
+use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::source::listing::{
     Access, Cursor, FilePart, FileStamp, ListRequest, ListedFile, ListedPage, Locator,
     PAGE_SHARDS_MAX, RelativePath, Survey,
 };
-use dlc_protocol::parts::{Opened, PartsSpec, RunId, SettingsTag, WriterEvent};
-use dlc_protocol::results::{PartKind, Row};
-use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::selection::Selection;
-use dlc_protocol::task::{Listed, Task, TaskResult};
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::{Digest, JobId, NodeId, Term, Time, WallTime};
 use test_fixtures::{node, row};
 

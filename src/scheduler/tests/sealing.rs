@@ -3,19 +3,19 @@
 
 use std::ops::Range;
 
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobInfo, JobStatus};
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::listing::{
-    Access, Cursor, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage, Locator,
-    PAGE_INPUTS_MAX, RelativePath, Survey, Witness,
-};
-use dlc_protocol::omissions::Tally;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::results::{LoggedPart, PartKind};
 use dlc_protocol::scheduler::{JobCommand, JobControl, WorkerStatus};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::selection::Selection;
-use dlc_protocol::stored::Stored as _;
+use dlc_protocol::source::listing::{
+    Access, Cursor, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage, Locator,
+    PAGE_INPUTS_MAX, RelativePath, Survey, Witness,
+};
+use dlc_protocol::source::omissions::Tally;
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::{Digest, JobId, Time, WallTime};
 use test_fixtures::inputs;
 

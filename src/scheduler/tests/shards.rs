@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dlc_protocol::job::JobSpec;
-use dlc_protocol::listing::{ListedFile, ListedPage, ShardFailure};
 use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::source::listing::{ListedFile, ListedPage, ShardFailure};
 use test_fixtures::node;
 
 use super::lockstep::{Lockstep, Shards, table_job};

@@ -1,8 +1,8 @@
 //! Tests of the number of inputs in a task, and of the byte limits of rows and task results.
 
-use dlc_protocol::held::TASK_ROW_BYTES_MAX;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_protocol::scheduler::held::TASK_ROW_BYTES_MAX;
 use dlc_protocol::types::FileName;
 use test_fixtures::{inputs, row};
 

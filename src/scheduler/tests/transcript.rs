@@ -1,8 +1,8 @@
 //! Writes the messages and log entries of a [`Lockstep`](super::lockstep::Lockstep) as text.
 
-use dlc_protocol::listing::{Access, Cursor, CursorId};
+use dlc_protocol::scheduler::splits::ReadReply;
 use dlc_protocol::scheduler::{Assignment, JobCommand, SchedulerMessage, WorkerReport};
-use dlc_protocol::splits::ReadReply;
+use dlc_protocol::source::listing::{Access, Cursor, CursorId};
 use dlc_protocol::types::{NodeId, Time};
 
 use super::lockstep::place_of;

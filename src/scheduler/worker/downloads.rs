@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::address::authority;
-use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::source::address::authority;
 use dlc_protocol::types::{JobId, Time};
 
 /// The time between two polls of the downloader, while the downloads make progress.

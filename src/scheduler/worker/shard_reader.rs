@@ -1,5 +1,5 @@
 //! Reads ranges of one job's shards, several at a time, and keeps what it finds until the node gets
-//! the lease. See [`dlc_protocol::splits`].
+//! the lease. See [`dlc_protocol::scheduler::splits`].
 //!
 //! The leader's order names the ranges to read. A reply has a page, which lists each input of the
 //! range, or only a *summary* with their count and digest. The leader then leases those inputs to
@@ -7,12 +7,12 @@
 
 use crate::shard_reads::{RUN_BYTES, WINDOW_MAX};
 
-use dlc_protocol::listing::{
+use dlc_protocol::parts::IdentityKind;
+use dlc_protocol::scheduler::splits::{RangeSummary, ReadOrder, ReadReply, ShardRead};
+use dlc_protocol::scheduler::task::Listed;
+use dlc_protocol::source::listing::{
     CursorId, ListRequest, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX, ReadId,
 };
-use dlc_protocol::parts::IdentityKind;
-use dlc_protocol::splits::{RangeSummary, ReadOrder, ReadReply, ShardRead};
-use dlc_protocol::task::Listed;
 use dlc_protocol::types::Time;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dlc_protocol::FRAME_MAX;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{Input, InputRef};
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{Input, InputRef};
+use dlc_protocol::scheduler::task::TaskResult;
 use dlc_protocol::scheduler::{
     Assignment, Canary, ReadOutcomes, RunningTask, TaskReport, WarnedRows,
 };
-use dlc_protocol::task::TaskResult;
 
 /// The approximate size limit of the failed inputs in one task report, in bytes. Failures beyond it
 /// are left out, and their inputs are tried again.

@@ -1,9 +1,9 @@
 //! Uploads, replacements and deletions of datasets, and their effect on the catalog.
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::datasets::{DatasetEntry, DatasetRefusal, DatasetUpload};
-use dlc_protocol::patterns::{Pattern, PatternError};
 use dlc_protocol::sdfs::CatalogCommand;
+use dlc_protocol::source::datasets::{DatasetEntry, DatasetRefusal, DatasetUpload};
+use dlc_protocol::source::patterns::{Pattern, PatternError};
 use dlc_protocol::types::RequestId;
 use test_fixtures::{blob, name, put};
 

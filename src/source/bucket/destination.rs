@@ -4,8 +4,8 @@
 use std::io::Read as _;
 use std::sync::Arc;
 
-use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::source::listing::ByteRange;
 use dlc_sink::{Listing, Storage, StorageError, StoredFile};
 
 use super::Prefix;

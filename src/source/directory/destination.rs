@@ -8,8 +8,8 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::source::listing::ByteRange;
 use dlc_sink::{Listing, Storage, StorageError, StoredFile};
 use dlc_util::links::{self, IfMissing, LinkError};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags};

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::listing::{ByteRange, FileStamp, RelativePath};
+use dlc_protocol::source::listing::{ByteRange, FileStamp, RelativePath};
 use dlc_util::progress::{self, WatchGuard};
 use rustix::fs::{CWD, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;

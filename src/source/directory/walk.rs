@@ -9,8 +9,8 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::listing::RelativePath;
-use dlc_protocol::patterns::compare_natural;
+use dlc_protocol::source::listing::RelativePath;
+use dlc_protocol::source::patterns::compare_natural;
 use rustix::fs::{AtFlags, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;
 

@@ -5,9 +5,9 @@
 //!
 //! A column *widens* if it needs a larger type or has larger values than the job has seen so far.
 
-use dlc_protocol::kept::{self, Extent, KeptColumn, KeptType, TypeConflict};
-use dlc_protocol::listing::FilePart;
-use dlc_protocol::selection::{Format, Selection};
+use dlc_protocol::source::kept::{self, Extent, KeptColumn, KeptType, TypeConflict};
+use dlc_protocol::source::listing::FilePart;
+use dlc_protocol::source::selection::{Format, Selection};
 use dlc_table::Value;
 
 use super::error::ShardError;

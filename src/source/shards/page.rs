@@ -3,10 +3,10 @@
 //! Each input gets a key and a locator. If the job has `--out DIR/`, the input also gets an
 //! identity.
 
-use dlc_protocol::listing::{
+use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::source::listing::{
     ByteRange, Cursor, FilePart, Findings, ListedFile, ListedPage, Locator,
 };
-use dlc_protocol::parts::{Identity, IdentityKind};
 use dlc_table::Record;
 
 use super::ShardCursor;

@@ -1,7 +1,7 @@
 //! Hive partitioning: a directory named `COLUMN=VALUE` gives all rows below it that value.
 
-use dlc_protocol::kept::KeptType;
-use dlc_protocol::listing::FilePart;
+use dlc_protocol::source::kept::KeptType;
+use dlc_protocol::source::listing::FilePart;
 use dlc_table::Value;
 use percent_encoding::percent_decode;
 

@@ -3,9 +3,9 @@
 //!
 //! A page is one message to the coordinator, so its inputs and its text are limited.
 
-use dlc_protocol::kept::KeptType;
-use dlc_protocol::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
-use dlc_protocol::omissions::Skipped;
+use dlc_protocol::source::kept::KeptType;
+use dlc_protocol::source::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
+use dlc_protocol::source::omissions::Skipped;
 use dlc_table::{Record, Value};
 use serde::{Deserialize, Serialize};
 

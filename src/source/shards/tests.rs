@@ -8,8 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dlc_protocol::kept::KeptColumn;
-use dlc_protocol::listing::{ByteRange, FileStamp, ListedFile, PAGE_INPUTS_MAX, RelativePath};
+use dlc_protocol::source::kept::KeptColumn;
+use dlc_protocol::source::listing::{
+    ByteRange, FileStamp, ListedFile, PAGE_INPUTS_MAX, RelativePath,
+};
 use dlc_table::{Record, Value};
 
 use super::*;

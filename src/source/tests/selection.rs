@@ -2,7 +2,7 @@
 
 use std::num::NonZero;
 
-use dlc_protocol::selection::Format;
+use dlc_protocol::source::selection::Format;
 
 use super::*;
 

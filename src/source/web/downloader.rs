@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::downloads::{DownloadOrder, DownloadReport};
+use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
 use dlc_protocol::types::JobId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{Resource, getrlimit};

@@ -10,8 +10,8 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::address::redact;
-use dlc_protocol::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_protocol::source::address::redact;
 use dlc_protocol::types::JobId;
 
 use super::body::{Body, MemoryUse};

@@ -1,8 +1,8 @@
 //! Checks that an acknowledged put is on enough disks (P3).
 
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::log::{Change, LogCommand};
 use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::stored::Stored as _;
 use dlc_protocol::types::{BlobId, REPLICAS, Time};
 use dlc_raft::Payload;
 use test_checkers::history::PutId;

@@ -1,7 +1,7 @@
 //! Checks where and how often tasks and their inputs run.
 
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::task::Task;
+use dlc_protocol::scheduler::task::Task;
 use dlc_protocol::types::JobId;
 
 use crate::event_loop::Sim;

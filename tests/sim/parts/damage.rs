@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::listing::ListedFile;
 use dlc_protocol::parts::{DestinationFile, PartName, RunId, WriterActivity};
+use dlc_protocol::source::listing::ListedFile;
 
 use super::dataset::{Health, image, images, members};
 use super::lone_writer::{Coordinator, Run};

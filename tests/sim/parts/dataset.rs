@@ -6,13 +6,13 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
-use dlc_protocol::listing::{
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
+use dlc_protocol::source::listing::{
     Cursor, CursorId, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage, Locator,
     RelativePath, Survey,
 };
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
-use dlc_protocol::selection::Selection;
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::Digest;
 
 use crate::node_io::expected_outcome;

@@ -3,8 +3,8 @@
 //! The scripts are in `src/sink/scripts`. `WRITE_SCRIPTS=1 cargo test --release --test sim scripts`
 //! writes them anew.
 
-use dlc_protocol::listing::ListedFile;
 use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
+use dlc_protocol::source::listing::ListedFile;
 use serde_json::Value;
 
 use super::dataset::{Health, image, images};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
-use dlc_protocol::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_protocol::results::{LoggedPart, PartKind, Row};
+use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_sink::Staging;
 use dlc_sink::part::encode_part;
 

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dlc_protocol::job::OutputSpec;
-use dlc_protocol::listing::ByteRange;
 use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
+use dlc_protocol::source::listing::ByteRange;
 use dlc_protocol::types::{BlobId, Digest, Rng};
 use dlc_protocol::{decode, encode};
 use dlc_sink::part::{DamagedPart, decode_part};

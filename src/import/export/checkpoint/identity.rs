@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::model::ModelIdentity;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use arrow_array::cast::AsArray as _;
 use arrow_array::{Array, StructArray};
-use dlc_protocol::kept::KeptType;
+use dlc_protocol::source::kept::KeptType;
 use dlc_table::FileSchema;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{

@@ -1,11 +1,11 @@
 //! Finds the columns of a Parquet file that a job needs, and extracts their values: the images or
-//! their addresses, the ground-truth label, and the [kept columns](dlc_protocol::kept).
+//! their addresses, the ground-truth label, and the [kept columns](dlc_protocol::source::kept).
 
 use arrow_array::StructArray;
-use dlc_protocol::json::{self, JsonKind};
-use dlc_protocol::kept::KeptType;
-use dlc_protocol::listing::{PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
-use dlc_protocol::selection::Selection;
+use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_protocol::source::kept::KeptType;
+use dlc_protocol::source::listing::{PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
+use dlc_protocol::source::selection::Selection;
 use dlc_table::{Value, kept_value};
 use parquet::file::metadata::FileMetaData;
 

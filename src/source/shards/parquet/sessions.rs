@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::listing::{ByteRange, FilePart, PAGE_INPUTS_MAX};
-use dlc_protocol::selection::Selection;
+use dlc_protocol::source::listing::{ByteRange, FilePart, PAGE_INPUTS_MAX};
+use dlc_protocol::source::selection::Selection;
 use dlc_protocol::{decode_large, encode};
 use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 use parking_lot::Mutex;

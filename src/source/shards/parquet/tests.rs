@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use base64::Engine as _;
-use dlc_protocol::kept::KeptType;
-use dlc_protocol::listing::PAGE_INPUTS_MAX;
+use dlc_protocol::source::kept::KeptType;
+use dlc_protocol::source::listing::PAGE_INPUTS_MAX;
 use dlc_table::Value;
 use parking_lot::Mutex;
 use parquet::basic::Compression;

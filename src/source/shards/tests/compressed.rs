@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use dlc_protocol::parts::{IdentityKind, SettingsTag};
-use dlc_protocol::selection::Run;
+use dlc_protocol::source::selection::Run;
 use dlc_protocol::types::Digest;
 
 use super::*;

@@ -3,7 +3,7 @@
 //! Each record after the header is an entry. A record is *regular* if it has as many fields as the
 //! first record.
 
-use dlc_protocol::selection::{Format, Selection};
+use dlc_protocol::source::selection::{Format, Selection};
 use dlc_table::Value;
 
 use super::head::Head;

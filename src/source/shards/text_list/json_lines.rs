@@ -5,8 +5,8 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::kept::KeptColumn;
-use dlc_protocol::selection::Selection;
+use dlc_protocol::source::kept::KeptColumn;
+use dlc_protocol::source::selection::Selection;
 use dlc_table::Value;
 
 use super::head::Head;

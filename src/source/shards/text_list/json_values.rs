@@ -1,7 +1,7 @@
-//! Converts JSON to [kept values](dlc_protocol::kept), and infers their types as pyarrow does, but
-//! never rounds a number.
+//! Converts JSON to [kept values](dlc_protocol::source::kept), and infers their types as pyarrow
+//! does, but never rounds a number.
 
-use dlc_protocol::kept::{Extent, KeptColumn, KeptType, TypeConflict};
+use dlc_protocol::source::kept::{Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_table::Value;
 
 use super::json::{Json, JsonKind};

@@ -5,12 +5,12 @@
 //! them. A tiny part that a job rewrites gets its true size, and may then be merged.
 
 use dlc_model::postprocess::{self, embedding};
-use dlc_protocol::held::{PART_BYTES, PartFormat, TableFormat};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::outcome::RowBytes;
 use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_protocol::results::Row;
+use dlc_protocol::scheduler::held::{PART_BYTES, PartFormat, TableFormat};
 use dlc_protocol::types::{Digest, ModelName};
 use dlc_sink::part::{decode_part, encode_part, read_model_record};
 use dlc_sink::{Cause, Encoder, TableLayout};

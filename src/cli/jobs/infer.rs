@@ -1,0 +1,482 @@
+//! `infer`: submits a job. With `--out` it also waits for the job and writes its table.
+//!
+//! Preparing a model can take minutes, and a job hours. Each argument is therefore checked as soon
+//! as that is possible.
+//!
+//! With `--out DIR/`, the nodes write Parquet files (*parts*) to that directory, the *destination*.
+//! Otherwise the rows go to SDFS, from which this command downloads them for `--out FILE`. The
+//! command uses a *lasting* node of a running cluster, or a *temporary* node that ends with it.
+
+pub(crate) mod dataset;
+pub(crate) mod destination;
+mod submission;
+
+use std::io::IsTerminal as _;
+use std::num::NonZero;
+use std::path::Path;
+use std::time::Instant;
+
+use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
+use dlc_client::{Client, ClientError, ErrorKind, registry};
+use dlc_model::postprocess;
+use dlc_protocol::client::Refusal;
+use dlc_protocol::job::{JobSpec, SinkSpec};
+use dlc_protocol::model::ModelFiles;
+use dlc_protocol::model::precision::Precision;
+use dlc_protocol::parts::TableChange;
+use dlc_protocol::source::kept::KeptColumn;
+use dlc_protocol::source::scheme::{SchemeError, check_scheme};
+use dlc_protocol::source::selection::{Selection, split_root};
+use dlc_protocol::types::{JobId, ModelName};
+use dlc_util::parent;
+use dlc_util::terminal::{counted, notice};
+use indicatif::HumanCount;
+use serde_json::{Value, json};
+
+use self::submission::Submission;
+use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
+use crate::jobs::wait;
+use crate::output::precision::Suggestion;
+use crate::output::report::ReportFile;
+use crate::output::summary::{self, Pace};
+use crate::output::table_output::{TableOutput, TablePath, is_table_path};
+use crate::syntax::arguments::{self, InferenceOptions, positive};
+use crate::syntax::labels;
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
+
+const OUTPUT: &str = "Output";
+const INPUTS: &str = "Inputs";
+const EXECUTION: &str = "Execution";
+
+/// The arguments of `infer`.
+#[derive(Clone, Debug, PartialEq, clap::Args)]
+pub struct InferArguments {
+    /// OWNER/NAME on Hugging Face, a model's directory, or NAME.onnx
+    ///
+    /// A directory must have been written by `save_pretrained`. OWNER/NAME@REVISION names a branch
+    /// or a commit, and OWNER/NAME:PATH.onnx names a file in the repository. MODEL may also be a
+    /// model that `train` has made, or that `models` lists.
+    model: String,
+    /// A directory, a quoted glob, shards, or a list of paths or URLs
+    ///
+    /// DATASET is a local path or an s3:// address. Shards are .tar or .parquet files. A list is a
+    /// .txt, .csv, .tsv, .jsonl or .parquet file, or - for standard input. Archives and lists may
+    /// be compressed with gzip or zstd.
+    ///
+    /// On a cluster, DATASET may also be a name from `upload_data`, where cat.jpg means the files
+    /// cat*.jpg. If the cluster cannot read your images, dlc uploads them first. The limit is 1 GB.
+    #[arg(value_parser = arguments::dataset)]
+    dataset: String,
+    /// The maximum batch size; the same as --batch-size
+    #[arg(value_parser = positive::<u32>)]
+    batch: Option<u32>,
+
+    /// Write NAME.parquet, NAME.csv, NAME.jsonl or DIR/
+    ///
+    /// With DIR/ or s3://BUCKET/PREFIX/, dlc writes a table of Parquet files. If you run the
+    /// command again, it computes only the missing rows. To a pipe, or to - for standard output,
+    /// dlc writes CSV.
+    ///
+    /// With --out, the command needs no cluster. Without it, the command submits the job to a
+    /// running cluster, and returns at once.
+    #[arg(short, long, value_name = "FILE|DIR/", help_heading = OUTPUT)]
+    pub(crate) out: Option<String>,
+    /// Also write a page with a sample of the results
+    ///
+    /// The page shows the accuracy too, if the dataset has true labels.
+    #[arg(long, value_name = "PAGE.html", requires = "out", conflicts_with = "detach")]
+    #[arg(help_heading = OUTPUT)]
+    report: Option<String>,
+    /// Keep the rows in DIR/ whose images are gone
+    ///
+    /// Without --append, those rows move to DIR/_removed/. The table remembers this setting, and
+    /// you can then add further datasets to it.
+    #[arg(long, requires = "out", help_heading = OUTPUT)]
+    append: bool,
+    /// Continue DIR/ with another `model`, `dataset` or `size`
+    ///
+    /// `size` lets the table shrink by more than a tenth. The columns must stay the same.
+    #[arg(long, value_name = "CHANGE", value_delimiter = ',', requires = "out")]
+    #[arg(help_heading = OUTPUT, hide_short_help = true)]
+    allow_change: Vec<TableChange>,
+
+    /// Try only the first N images, and estimate a large job
+    ///
+    /// The output must be a single file.
+    #[arg(long, value_name = "N", value_parser = positive::<u64>, help_heading = INPUTS)]
+    limit: Option<u64>,
+    /// The column that has the images or their addresses
+    #[arg(long, value_name = "NAME", help_heading = INPUTS)]
+    column: Option<String>,
+    /// Copy these columns of the dataset into the rows
+    ///
+    /// For tar shards, name the members txt, cls or json.
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', help_heading = INPUTS)]
+    keep: Vec<String>,
+    /// Let a list name URLs that begin like this, even at a private address
+    ///
+    /// May be repeated. In a running cluster, `node --share` decides that.
+    #[arg(long, value_name = "URL", value_parser = arguments::url_prefix, help_heading = INPUTS)]
+    pub(crate) share: Vec<String>,
+
+    #[command(flatten)]
+    options: InferenceOptions,
+
+    /// auto, cpu, cuda, cuda:N or webgpu [default: auto]
+    ///
+    /// In a running cluster, each node has its own device, which `node --device` sets.
+    #[arg(long, value_parser = arguments::device, help_heading = EXECUTION)]
+    pub(crate) device: Option<String>,
+    /// The maximum batch size [default: automatic]
+    #[arg(long, value_name = "N", value_parser = positive::<u32>, conflicts_with = "batch")]
+    #[arg(help_heading = EXECUTION)]
+    batch_size: Option<u32>,
+    /// Also print the model's settings and the bottleneck
+    #[arg(short, long, help_heading = EXECUTION)]
+    pub(crate) verbose: bool,
+    /// On a cluster, return without waiting for DIR/ to be written
+    #[arg(long, requires = "out", help_heading = EXECUTION, hide_short_help = true)]
+    pub(crate) detach: bool,
+    /// On a cluster, the job's rate relative to the other jobs
+    #[arg(long, value_name = "W", default_value_t = 1, value_parser = positive::<u32>)]
+    #[arg(help_heading = EXECUTION, hide_short_help = true)]
+    weight: u32,
+}
+
+impl InferArguments {
+    /// Returns the directory or the S3 address that contains the dataset, if the dataset is a path.
+    pub(crate) fn root(&self) -> String {
+        if self.dataset == dataset::STDIN { ".".into() } else { dataset::split(&self.dataset).0 }
+    }
+
+    /// Returns the absolute path or the S3 address of `--out DIR/`, or `None` for any other output.
+    pub(crate) fn destination(&self) -> Option<String> {
+        let out = self.out.as_ref().filter(|out| destination::is_destination(out))?;
+        destination::roots(out).ok()?.into_iter().next()
+    }
+
+    /// Checks the combinations of arguments that clap cannot check.
+    pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
+        if let (Some(out), Some(report)) = (&self.out, &self.report)
+            && std::path::absolute(out).ok() == std::path::absolute(report).ok()
+        {
+            return Err(UsageError::SameOutput(out.clone()));
+        }
+        if let Some(table) = self.options.outputs.iter().find(|name| is_table_path(name)) {
+            return Err(UsageError::OutputForOut(table.clone()));
+        }
+        self.check_placement()?;
+        self.out.iter().chain(&self.report).try_for_each(|path| check_scheme(path))?;
+        match &self.out {
+            Some(out) if destination::is_destination(out) && self.limit.is_some() => {
+                Err(UsageError::LimitedParts)
+            }
+            Some(out) if destination::is_destination(out) => destination::roots(out).map(drop),
+            Some(out) if Path::new(out).is_dir() => {
+                Err(UsageError::InvalidDestination(out.clone()))
+            }
+            Some(_) if self.detach => Err(UsageError::NeedsParts("--detach")),
+            Some(_) if self.append => Err(UsageError::NeedsParts("--append")),
+            Some(_) if !self.allow_change.is_empty() => {
+                Err(UsageError::NeedsParts("--allow-change"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses output paths that would break later runs: a report inside the table's directory, or
+    /// a table that would be read as the dataset's `labels.csv`.
+    fn check_placement(&self) -> Result<(), UsageError> {
+        let absolute = |path: &String| std::path::absolute(path).ok();
+        let Some(out) = self.out.as_ref().and_then(absolute) else { return Ok(()) };
+        if self.report.as_ref().and_then(absolute).is_some_and(|report| report.starts_with(&out)) {
+            return Err(UsageError::ReportInTable);
+        }
+        // Refuse only a new `labels.csv` here. The module `output_file` decides whether an existing
+        // file may be replaced.
+        if absolute(&self.dataset).is_some_and(|root| root.join("labels.csv") == out)
+            && !out.exists()
+        {
+            return Err(UsageError::PredictionsAsTruth);
+        }
+        Ok(())
+    }
+}
+
+/// Submits a job, and first stores its model in the cluster if necessary.
+///
+/// # Errors
+/// The dataset, the model or the options are unusable. With `--out`, it also fails if the table
+/// cannot be written, if the job fails, and after writing a table that has error rows.
+pub(crate) fn infer(
+    client: &mut Client,
+    arguments: &InferArguments,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    if arguments.device.is_some() && caller.node == NodeKind::Lasting {
+        return Err(UsageError::DeviceOfCluster.into());
+    }
+    if !arguments.share.is_empty() && caller.node == NodeKind::Lasting {
+        return Err(UsageError::ShareOfCluster.into());
+    }
+    let Some(out) = &arguments.out else {
+        return announce(prepare(client, arguments, SinkSpec::Sdfs, caller.node)?.submit(client)?);
+    };
+    let report = arguments.report.as_deref().map(ReportFile::open).transpose()?;
+    let suggestion = match arguments.options.precision {
+        None => Suggestion::HalfPrecision,
+        Some(_) => Suggestion::None,
+    };
+    if destination::is_destination(out) {
+        let root = destination::resolve(client, out)?;
+        let sink = jobs::parts_sink(root, arguments.append, arguments.allow_change.clone());
+        let prepared = prepare(client, arguments, sink, caller.node)?;
+        // An existing table refuses another precision.
+        let suggestion = if destination::has_table(out) { Suggestion::None } else { suggestion };
+        let submission = Submission::new(client, prepared, caller.node)?;
+        if arguments.detach {
+            return announce(submission.detach(client, out)?);
+        }
+        if caller.node == NodeKind::Lasting {
+            notice(&format!("submitted job {}", submission.job()));
+        }
+        return destination::wait_for_parts(client, submission, out, report, suggestion, caller);
+    }
+    let path = TablePath::new(out, caller)?;
+    path.check(arguments.options.known_columns())?;
+    let prepared = prepare(client, arguments, SinkSpec::Sdfs, caller.node)?;
+    let output = path.open(postprocess::schema(&prepared.spec.output))?;
+    let job = prepared.submit(client)?;
+    if caller.node == NodeKind::Lasting {
+        notice(&format!("submitted job {job}"));
+    }
+    match wait_and_write(client, job, arguments.limit, output, report, suggestion, caller) {
+        Err(CommandError::Client(ClientError::Interrupted)) => match caller.node {
+            NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.clone() }.into()),
+            NodeKind::Temporary => Err(InferError::JobDiscarded.into()),
+        },
+        result => result,
+    }
+}
+
+/// Returns whether `error` says that no node may read the dataset, or write to the directory of
+/// `--out`. Nodes get those rights from `--share` and `--writable`.
+pub fn is_outside_shares(error: &CommandError) -> bool {
+    match error {
+        CommandError::Client(ClientError::Refused(refusal)) => {
+            matches!(refusal, Refusal::NotShared(_) | Refusal::NotWritable(_))
+        }
+        _ => matches!(error.downcast_ref(), Some(dataset::LocalDatasetError::NotShared { .. })),
+    }
+}
+
+fn announce(job: JobId) -> Result<CommandOutput, CommandError> {
+    let mut text = format!("Inference job submitted\njob {job}");
+    if std::io::stdout().is_terminal() {
+        text += &format!("\n`wait {job}` shows its progress, and `cancel {job}` cancels it");
+    }
+    command_output(text, json!({ "job": job }))
+}
+
+/// Resolves the dataset and the model, and returns a job that is ready to submit. `sink` is where
+/// its rows will go.
+fn prepare(
+    client: &mut Client,
+    arguments: &InferArguments,
+    sink: SinkSpec,
+    node: NodeKind,
+) -> Result<PreparedJob, CommandError> {
+    let InferArguments { model, dataset, batch, column, keep, options, weight, .. } = arguments;
+    let labels = options.labels.as_deref().map(labels::parse).transpose()?;
+    let request = options.request();
+    // If both the model and the dataset are wrong, report the model, which is the first argument.
+    // Do so only for a plain name, because other models may need a slow export.
+    let is_name = ModelName::resolve(model).is_ok()
+        && !registry::is_onnx_path(model)
+        && !Path::new(model).exists();
+    let limit = arguments.limit.and_then(NonZero::new);
+    let kept = keep.iter().map(|name| KeptColumn::new(name)).collect();
+    let selection = Selection { column: column.clone(), kept, limit, ..Selection::default() };
+    let dataset = match dataset::resolve(client, dataset, selection, &sink, node) {
+        Err(error) if is_name && node == NodeKind::Lasting => {
+            registry::find_for(client, model, &request)?;
+            return Err(error);
+        }
+        dataset => dataset?,
+    };
+    if (column.is_some() || !keep.is_empty()) && split_root(&dataset.name).is_none() {
+        return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
+    }
+    let model = jobs::find_model(client, &options.models(model), &request, &sink)?;
+    let key = model.model.key().at(options.precision.unwrap_or_default());
+    let spec = JobSpec::new(key.clone(), &dataset.name).with_columns(column.clone(), keep);
+    let spec = JobSpec {
+        batch_size: batch.or(arguments.batch_size),
+        weight: *weight,
+        sink,
+        limit,
+        ..spec
+    };
+    let mut job = PreparedJob::new(client, &model, spec, &request, labels)?;
+    job.unshared = dataset.unshared;
+    // Publishing has loaded the model only at full precision. The job should not begin with a wait
+    // for its only node, which may even have to download OpenVINO.
+    if node == NodeKind::Temporary && key.precision == Precision::Half {
+        let files = ModelFiles { key, manifest: model.manifest, weights: model.weights };
+        registry::warm_up(client, &files)?;
+    }
+    Ok(job)
+}
+
+fn wait_and_write(
+    client: &mut Client,
+    job: JobId,
+    limit: Option<u64>,
+    output: TableOutput,
+    report: Option<ReportFile>,
+    suggestion: Suggestion,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let started = Instant::now();
+    let ended = wait::follow(client, job, caller.node, suggestion)?;
+    let mut json = wait::describe(&ended);
+    json["rows"] = json!(ended.stats.count);
+    if let Err(error) = wait::check_completed(&ended) {
+        return wait::finish(Err(error), json, caller);
+    }
+    wait::announce_limit(&ended);
+    let mut results = jobs::results(client, job)?;
+    results.check_complete(IfIncomplete::Refuse)?;
+    let written = output.write(results, caller)?;
+    let pace = Pace { images: written.rows, seconds: started.elapsed().as_secs_f64() };
+    json["seconds"] = json!(pace.seconds);
+    json["bytes"] = json!(written.bytes);
+    // The table comes first, so that a failure of the report loses no rows.
+    if let Some(report) = report {
+        report.write_job(client, job)?;
+    }
+    // When the Python package runs the command, the path is a temporary file that means nothing to
+    // the user.
+    let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
+    let mut text = summary::of_file(shown_path, written.bytes, pace);
+    if limit.is_some()
+        && let Some(estimate) = summary::estimate_million(&ended, &written)
+    {
+        text = format!("{text}\n{estimate}");
+    }
+    // Print the summary on standard error if standard output has the rows or is read by Python, or
+    // if there are error rows, because the command then returns an error instead of `text`.
+    if shown_path.is_none() || ended.stats.errors > 0 {
+        notice(&std::mem::take(&mut text));
+    }
+    if written.path.is_none() {
+        // The rows went to standard output, so nothing else may be printed there.
+        json = Value::Null;
+    }
+    let path = written.path.unwrap_or("the table".into());
+    let text = match ended.stats.errors {
+        0 => Ok(text),
+        errors => Err(InferError::TableErrorRows { path, errors, rows: ended.stats.count }.into()),
+    };
+    wait::finish(text, json, caller)
+}
+
+/// Why `infer --out FILE` has not written a result for each input.
+#[derive(Debug, thiserror::Error)]
+enum InferError {
+    /// `infer --out` has written its table, but some of the rows are errors.
+    #[error(
+        "{} of the {} in {path} {}: see the `error` column",
+        HumanCount(*.errors), counted(*.rows, "row"),
+        if *.errors == 1 { "is an error" } else { "are errors" }
+    )]
+    TableErrorRows { path: String, errors: u64, rows: u64 },
+    /// The user has interrupted `infer --out`, whose job remains in the cluster.
+    #[error(
+        "interrupted, but job {job} goes on: `wait {job}` shows its progress, `results {job} {}` \
+         then writes its rows, and `cancel {job}` cancels it",
+        shlex::try_quote(.out).unwrap_or(.out.into())
+    )]
+    JobLeftRunning { job: JobId, out: String },
+    /// The user has interrupted `infer --out`, whose job ends with the node that was started just
+    /// for this command.
+    #[error("interrupted: the job has ended with this command, and its rows are discarded")]
+    JobDiscarded,
+}
+
+impl Failure for InferError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
+
+    fn exit_status(&self) -> u8 {
+        match self {
+            Self::TableErrorRows { .. } => EXIT_BAD_ROWS,
+            Self::JobLeftRunning { .. } | Self::JobDiscarded => EXIT_INTERRUPTED,
+        }
+    }
+}
+
+/// A wrong usage that the argument parser cannot detect.
+#[derive(Debug, thiserror::Error)]
+pub enum UsageError {
+    /// `--output` was given the path of a table, so the user probably meant `--out`.
+    #[error("--output chooses a tensor of the model: to write the table, type `--out {0}`")]
+    OutputForOut(String),
+    /// `--device` was given, but the nodes of a cluster run the job.
+    #[error(
+        "--device cannot change a running cluster: start its nodes with `node --device`, or add \
+         `--node private` to run the job on this machine alone"
+    )]
+    DeviceOfCluster,
+    /// `--share` was given, but the nodes of a cluster run the job.
+    #[error(
+        "--share cannot change a running cluster: start its nodes with `node --share`, or add \
+         `--node private` to run the job on this machine alone"
+    )]
+    ShareOfCluster,
+    /// The report would replace the table.
+    #[error("{0} is given for both --out and --report: name two files")]
+    SameOutput(String),
+    /// The report would be inside the directory of `--out`, which may hold only the table.
+    #[error(
+        "--report is inside the directory of --out, which may hold only the table: write it \
+         beside that"
+    )]
+    ReportInTable,
+    /// `--out` names the dataset's `labels.csv`, so later jobs would take the predictions for true
+    /// labels.
+    #[error(
+        "later jobs would take the dataset's labels.csv for its true labels: choose another \
+         --out"
+    )]
+    PredictionsAsTruth,
+    /// `--out` names a directory or an S3 address that is invalid or lacks a final slash.
+    #[error(
+        "--out cannot write to {0}: name a directory or s3://BUCKET/PREFIX/ with a final slash, or a \
+         local file that ends in .parquet, .jsonl or .csv"
+    )]
+    InvalidDestination(String),
+    /// The named option requires `--out DIR/`, but the output is a single file or a stream.
+    #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
+    NeedsParts(&'static str),
+    /// `--limit` was given with `--out DIR/`, whose table must cover the whole dataset.
+    #[error(
+        "--limit cannot be used with --out DIR/, whose table would lose the rows of all other \
+         inputs: try the job with --out NAME.parquet"
+    )]
+    LimitedParts,
+    /// The address of an output has an unsupported URL scheme.
+    #[error("cannot write the output: {0}")]
+    Scheme(#[from] SchemeError),
+}
+
+impl Failure for UsageError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
+
+    fn exit_status(&self) -> u8 {
+        EXIT_USAGE
+    }
+}

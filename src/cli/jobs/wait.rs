@@ -1,0 +1,361 @@
+//! `wait`: shows a job's progress until it ends.
+
+use dlc_client::jobs::stages;
+use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
+use dlc_protocol::model::OutputKind;
+use dlc_protocol::source::omissions::{Group, Omissions};
+use dlc_protocol::types::{FileName, JobId};
+use dlc_util::progress;
+use dlc_util::signals::Interruptible;
+use dlc_util::terminal::{counted, detail, notice};
+use indicatif::{HumanCount, ProgressBar};
+use serde_json::{Value, json};
+
+use crate::error::{EXIT_BAD_ROWS, EXIT_FAILURE, Failure};
+use crate::output::precision::{PrecisionNotices, Suggestion};
+use crate::output::summary;
+use crate::temporary_disk::{RowsNotStored, is_disk_full};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
+
+/// Blocks until `job` has ended.
+///
+/// # Errors
+/// The job has error rows, is cancelled or has failed, no node can run its model, or no node is
+/// reachable.
+pub(crate) fn wait(
+    client: &mut Client,
+    job: JobId,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let ended = follow(client, job, caller.node, Suggestion::None)?;
+    let json = describe(&ended);
+    let text = check_completed(&ended).and_then(|()| conclude(&ended));
+    finish(text, json, caller)
+}
+
+/// Returns the output of a command that has waited for a job. `--json` prints its object even if
+/// `text` is an error, because a script needs the counts most when something is missing.
+pub(crate) fn finish(
+    text: Result<String, CommandError>,
+    json: Value,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    if text.is_err() && caller.wants_json && !json.is_null() {
+        // The command fails anyway, and the job's error matters more than a closed pipe.
+        let _ = (caller.print)(format!("{json}\n").as_bytes());
+    }
+    command_output(text?, json)
+}
+
+/// Shows the progress of `job` until it has ended, and then reports its errors and skipped paths.
+///
+/// # Errors
+/// No node can run the job's model, no node is reachable, the disk of a temporary node is full, or
+/// the user interrupts.
+pub(crate) fn follow(
+    client: &mut Client,
+    job: JobId,
+    node: NodeKind,
+    suggestion: Suggestion,
+) -> Result<JobSummary, CommandError> {
+    let interruptible = Interruptible::begin();
+    let mut last_notice = None;
+    let mut bar = None;
+    let mut has_named_column = false;
+    let mut precision_notices = PrecisionNotices::new(suggestion);
+    let ended = jobs::watch(client, job, |latest| {
+        if let Some(summary @ JobSummary { info, stats, .. }) = latest {
+            // Waiting is pointless on a temporary node: no operator will free space or add a node.
+            if node == NodeKind::Temporary && info.problem.is_some() && is_disk_full() {
+                return Err(CommandError::from(RowsNotStored));
+            }
+            let bar = bar.get_or_insert_with(|| {
+                let bar = progress::files(stats.total, action(info));
+                progress::resume_at(&bar, stats.count);
+                bar
+            });
+            show_progress(bar, summary);
+            if !has_named_column && let Some(text) = describe_column(info) {
+                bar.suspend(|| notice(&text));
+                has_named_column = true;
+            }
+            for line in precision_notices.take_new(summary, node) {
+                bar.suspend(|| notice(&line));
+            }
+            let text = explain_wait(info, node);
+            if let Some(text) = &text
+                && last_notice.as_ref() != Some(text)
+            {
+                bar.suspend(|| notice(text));
+            }
+            last_notice = text;
+        } else if let Some(bar) = &bar {
+            bar.set_message("no coordinator");
+        }
+        Ok(interruptible.check().map_err(ClientError::from)?)
+    })?;
+    if let Some(bar) = bar {
+        bar.finish_and_clear();
+    }
+    if !has_named_column && let Some(line) = describe_column(&ended.info) {
+        notice(&line);
+    }
+    for line in [precision_notices.take_new(&ended, node), describe_omissions(&ended)].concat() {
+        notice(&line);
+    }
+    Ok(ended)
+}
+
+fn show_progress(bar: &ProgressBar, summary @ JobSummary { info, stats, .. }: &JobSummary) {
+    let listing = match stats.estimated_total {
+        Some(_) => "estimated total, ",
+        None if info.is_listing => "listing, ",
+        None => "",
+    };
+    let unchanged = match info.parts.as_ref().map_or(0, |(_, progress)| progress.unchanged) {
+        0 => String::new(),
+        count => format!("{} unchanged, ", HumanCount(count)),
+    };
+    bar.set_message(format!("{listing}{unchanged}{}", action(info)));
+    // A lower bound as the length would promise an early end.
+    match summary.expected_total() {
+        Some(total) => bar.set_length(total),
+        None => bar.unset_length(),
+    }
+    bar.set_position(stats.count);
+}
+
+fn describe_column(info: &JobInfo) -> Option<String> {
+    Some(format!("job {} reads the column `{}`", info.job, info.column.as_ref()?.escape_debug()))
+}
+
+fn action(info: &JobInfo) -> &'static str {
+    match info.output.kind {
+        OutputKind::Classification | OutputKind::MultiLabel => "classifying",
+        OutputKind::Embedding => "embedding",
+        OutputKind::Detection => "detecting",
+        OutputKind::Segmentation => "segmenting",
+        OutputKind::Matting => "matting",
+        OutputKind::Depth => "estimating depth",
+        OutputKind::Raw => "inference",
+    }
+}
+
+fn explain_wait(info: &JobInfo, node: NodeKind) -> Option<String> {
+    let job = info.job;
+    if info.status == JobStatus::Paused {
+        return Some(format!("job {job} is paused: `resume {job}` continues it"));
+    }
+    let problem = info.problem.as_deref()?;
+    Some(match node {
+        NodeKind::Lasting => format!("job {job} waits: {problem}"),
+        // Drop the advice to run `status`, because no other command can reach this node.
+        NodeKind::Temporary => {
+            format!("the job waits: {}", problem.trim_end_matches(": see `status`"))
+        }
+    })
+}
+
+/// Returns the `--json` object of an ended job.
+pub(crate) fn describe(ended: &JobSummary) -> Value {
+    let JobSummary { info, stats, omissions, .. } = ended;
+    let mut json = json!({
+        "job": info.job, "status": info.status, "count": stats.count, "errors": stats.errors,
+        "skipped": info.skipped, "problem": info.problem, "omissions": omissions,
+        "warnings": info.warnings.total(), "column": info.column, "seconds": stats.seconds,
+    });
+    stages::add_to_json(&mut json, ended);
+    if let Some((parts, progress)) = &info.parts {
+        json["out"] = json!(parts.root);
+        json["writer"] = json!(progress.writer);
+        json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));
+        json["bytes"] = json!(progress.table.as_ref().map(|table| table.bytes));
+        let run = progress.run();
+        json["computed"] = json!(run.map_or(stats.count, |run| run.computed));
+        json["unchanged"] = json!(progress.unchanged);
+        json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
+        json["protected"] = json!(run.map_or(0, |run| run.protected));
+        json["replaced"] = json!(run.filter(|run| run.is_appending).map_or(0, |run| run.removed));
+        json["removed"] = json!(run.map_or(0, |run| run.removed));
+        json["vanished"] = json!(progress.vanished());
+        json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
+    }
+    json
+}
+
+/// Prints the bottleneck of an ended job, if `--verbose` was given.
+pub(crate) fn announce_limit(ended: &JobSummary) {
+    if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+        detail(&format!("the job was {limit}"));
+    }
+}
+
+/// Fails if an ended job has failed or was cancelled.
+pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
+    let JobStats { job, count: rows, total: inputs, .. } = ended.stats;
+    match (ended.info.status, ended.info.problem.clone()) {
+        (JobStatus::Failed, Some(reason)) => Err(JobError::Failed { job, reason }.into()),
+        (JobStatus::Cancelled, _) => {
+            let out = match &ended.info.parts {
+                Some((parts, _)) => format!("its run in {}", parts.root),
+                None => FileName::for_job_results(job).to_string(),
+            };
+            Err(JobError::Cancelled { job, out, rows, inputs }.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the closing message for a completed job. Fails if the job has error rows, or if its
+/// table keeps earlier results whose inputs the job could not find or read (stale rows).
+fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
+    let JobSummary { info, stats, .. } = ended;
+    let JobStats { job, count: rows, errors, .. } = *stats;
+    if let Some((parts, _)) = &info.parts {
+        check_stale(ended, &parts.root)?;
+    }
+    if errors > 0 {
+        if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+            notice(&format!("the job was {limit}"));
+        }
+        return Err(JobError::ErrorRows { job, errors, rows }.into());
+    }
+    let count = counted(rows, "row");
+    let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count}");
+    if let Some((parts, _)) = &info.parts {
+        text = format!(
+            "Job {job} has ended. {}",
+            summary::of_parts(ended, &parts.root, stats.seconds)
+        );
+        text += &summary::locate_table(ended);
+    }
+    if info.accuracy.is_some() {
+        text += &format!("\n`evaluate {job}` compares the labels with the true ones");
+    }
+    if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+        text += &format!("\nIt was {limit}");
+    }
+    Ok(text)
+}
+
+/// Returns one line for each cause of error rows, outdated rows of earlier runs, or skipped paths,
+/// below a heading for each kind, and the notices about removed rows and warnings.
+fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<String> {
+    let job = info.job;
+    let Omissions { errors, skipped } = omissions;
+    let line = |group: &Group, cause: &str| {
+        format!("{:>9}  {cause} (such as {})", HumanCount(group.count).to_string(), group.example)
+    };
+    let mut lines = Vec::new();
+    if errors.total() > 0 {
+        lines.push(format!("job {job} has {}:", counted(errors.total(), "error row")));
+        lines.extend(errors.groups().into_iter().map(|group| line(group, &group.cause)));
+    }
+    if let Some(((parts, _), run)) = info.parts.as_ref().zip(info.run()) {
+        if run.stale.total() > 0 {
+            lines.push(format!("job {job} has kept {}:", counted(run.stale.total(), "stale row")));
+            lines.extend(run.stale.groups().into_iter().map(|group| line(group, &group.cause)));
+        }
+        if run.damaged_parts > 0 {
+            lines.push(format!(
+                "job {job} has moved {} to {}/_damaged/, and has computed the rows again",
+                counted(run.damaged_parts, "damaged part"),
+                parts.root,
+            ));
+        }
+        if run.removed > 0 && run.is_appending {
+            lines.push(format!(
+                "job {job} has moved {} to {}/_removed/, because the files at the same paths have \
+                 changed, and have new rows",
+                counted(run.removed, "earlier result"),
+                parts.root,
+            ));
+        } else if run.removed > 0 {
+            lines.push(format!(
+                "job {job} has moved {} to {}/_removed/, because the dataset no longer has {}. \
+                 With --append, such rows stay in the table",
+                counted(run.removed, "row"),
+                parts.root,
+                if run.removed == 1 { "its input" } else { "their inputs" }
+            ));
+        }
+    }
+    if skipped.total() > 0 {
+        lines.push(format!("job {job} skipped {}:", counted(skipped.total(), "path")));
+        let files = skipped.files.groups().into_iter();
+        lines.extend(files.map(|group| line(group, &format!("not an image: {}", group.cause))));
+        lines.extend(skipped.others.groups().into_iter().map(|group| line(group, &group.cause)));
+        lines.extend(skipped.shard_hint());
+    }
+    if info.warnings.total() > 0 {
+        lines.push(format!("job {job} has {}:", counted(info.warnings.total(), "warning")));
+        lines.extend(info.warnings.groups().into_iter().map(|group| line(group, &group.cause)));
+    }
+    lines
+}
+
+/// Fails if a completed job has left outdated rows in its destination `out`: earlier results of
+/// inputs that it could not read, or that are gone but were too many to remove.
+pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
+    let Some(run) = ended.info.run() else { return Ok(()) };
+    if run.protected > 0 {
+        return Err(JobError::ProtectedRows { out: out.into(), protected: run.protected }.into());
+    }
+    match run.stale.total() {
+        0 => Ok(()),
+        stale => Err(JobError::StaleRows { out: out.into(), stale }.into()),
+    }
+}
+
+/// Why an ended job lacks an up-to-date result for some input.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    /// The job of `wait` has failed.
+    #[error("job {job} has failed: {reason}")]
+    Failed { job: JobId, reason: String },
+    /// The job of `wait` was cancelled.
+    #[error(
+        "job {job} was cancelled: {out} has {} of {} rows",
+        HumanCount(*.rows), HumanCount(*.inputs)
+    )]
+    Cancelled { job: JobId, out: String, rows: u64, inputs: u64 },
+    /// The job of `wait` has completed, but some of its rows are errors.
+    #[error(
+        "job {job} has completed, with errors in {} of its {} rows: `results {job} FILE` writes \
+         them with their reasons",
+        HumanCount(*.errors), HumanCount(*.rows)
+    )]
+    ErrorRows { job: JobId, errors: u64, rows: u64 },
+    /// A job has written its table, and has kept earlier results for inputs that it could not read.
+    #[error(
+        "{out} has {}, whose {} could not be read. Each keeps its earlier result. To clear \
+         them, make the inputs readable or remove them from the dataset, and run the same command \
+         again", counted(*.stale, "stale row"), if *.stale == 1 { "input" } else { "inputs" }
+    )]
+    StaleRows { out: String, stale: u64 },
+    /// A job has kept the results of inputs that have left the dataset, because its table would
+    /// shrink too much.
+    #[error(
+        "{out} would lose more than a tenth of its results, so it keeps {} that the dataset no \
+         longer has. If that is a mistake, restore the dataset and run the same command again. If \
+         it is intended, add `--allow-change size`, which moves the results to _removed/",
+        counted(*.protected, "result")
+    )]
+    ProtectedRows { out: String, protected: u64 },
+}
+
+impl Failure for JobError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
+    }
+
+    fn exit_status(&self) -> u8 {
+        match self {
+            Self::Failed { .. } | Self::Cancelled { .. } => EXIT_FAILURE,
+            Self::ErrorRows { .. } | Self::StaleRows { .. } | Self::ProtectedRows { .. } => {
+                EXIT_BAD_ROWS
+            }
+        }
+    }
+}

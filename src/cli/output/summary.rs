@@ -1,0 +1,124 @@
+//! The line with which a completed job ends: its rows, its time, its rate and its size.
+//!
+//! A table in a directory can also have rows of earlier runs, which are unchanged, stale, or belong
+//! to vanished inputs.
+
+use std::fmt;
+use std::path::Path;
+
+use dlc_protocol::client::JobSummary;
+use dlc_protocol::parts::{Landmark, PartsSpec};
+use dlc_util::progress;
+use dlc_util::terminal::counted;
+use dlc_util::units::{format_bytes, format_number, format_seconds};
+use indicatif::HumanCount;
+
+use crate::output::table_output::WrittenTable;
+
+const MILLION: f64 = 1e6;
+
+/// How long a job has taken for the images that it has computed.
+#[derive(Clone, Copy)]
+pub(crate) struct Pace {
+    pub(crate) images: u64,
+    pub(crate) seconds: f64,
+}
+
+impl fmt::Display for Pace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "in {}", format_seconds(self.seconds))?;
+        if self.images == 0 || self.seconds == 0.0 {
+            return Ok(());
+        }
+        write!(f, " ({} images/s)", format_number(self.images as f64 / self.seconds))
+    }
+}
+
+/// Summarizes a table that the command has written itself, to the file `path`, or to a stream if
+/// `path` is `None`.
+pub(crate) fn of_file(path: Option<&str>, bytes: u64, pace: Pace) -> String {
+    let rows = counted(pace.images, "row");
+    let size = format_bytes(bytes);
+    match path {
+        Some(path) => format!("wrote {rows} to {path} {pace}, {size}"),
+        None => format!("computed {rows} {pace}, {size}"),
+    }
+}
+
+/// Summarizes the table in the directory `out`, after a job that ran for `seconds`.
+pub(crate) fn of_parts(
+    JobSummary { info, stats, .. }: &JobSummary,
+    out: &str,
+    seconds: f64,
+) -> String {
+    let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
+    let run = progress.run();
+    let computed = run.map_or(stats.count, |run| run.computed);
+    let mut counts = vec![format!("{} computed", HumanCount(computed))];
+    for (count, state) in [
+        (Some(progress.unchanged), "unchanged"),
+        (run.map(|run| run.stale.total()), "stale"),
+        (progress.vanished(), "kept by --append"),
+    ] {
+        if let Some(count @ 1..) = count {
+            counts.push(format!("{} {state}", HumanCount(count)));
+        }
+    }
+    let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
+    let comma = if counts.len() > 1 { "," } else { "" };
+    let pace = Pace { images: computed, seconds };
+    let mut text = format!("{out} has {rows}: {}{comma} {pace}", counts.join(", "));
+    // A job of release 0.2 has recorded no size.
+    if let Some(table) = progress.table.as_ref().filter(|table| table.bytes > 0) {
+        text += &format!(", {}", format_bytes(table.bytes));
+    }
+    text
+}
+
+/// Returns a further line that says where the table of a completed job is, if the user may not see
+/// it. Otherwise returns an empty string.
+pub(crate) fn locate_table(ended: &JobSummary) -> String {
+    let Some((parts, progress)) = &ended.info.parts else { return String::new() };
+    match &progress.writer {
+        Some(writer) if !is_where_client_looked(parts) => format!(
+            "\nThe table is in {} as node {writer} sees it, which may differ from this machine. \
+             `results {} FILE` downloads its rows",
+            parts.root, ended.info.job
+        ),
+        _ => String::new(),
+    }
+}
+
+fn is_where_client_looked(parts: &PartsSpec) -> bool {
+    match &parts.landmark {
+        None => false,
+        // The nodes disregard the marker of a machine that lacks their whole writable directory.
+        Some(Landmark::Marker { directory }) if *directory != parts.root => {
+            let _watch = progress::watch(parts.root.as_ref());
+            Path::new(&parts.root).exists()
+        }
+        Some(_) => true,
+    }
+}
+
+/// Extrapolates the time and size of a trial with `--limit` to a million images. The job's startup
+/// and the table's footer are left out, because they dominate a trial, and do not grow with the
+/// job. Returns `None` if the trial has only error rows, or no usable timings.
+pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Option<String> {
+    // Error rows say nothing about the time of the model.
+    if ended.stats.errors == ended.stats.count {
+        return None;
+    }
+    let nodes = &ended.stages.nodes;
+    let rate = ended.stages.rate();
+    if !rate.is_normal() {
+        return None;
+    }
+    let row_bytes = written.bytes.saturating_sub(written.footer_bytes) as f64 / written.rows as f64;
+    let place = if nodes.len() > 1 { format!(" on {} nodes", nodes.len()) } else { String::new() };
+    Some(format!(
+        "a million such images would take about {}{place}, and their rows about {}",
+        format_seconds(MILLION / rate),
+        format_bytes((MILLION * row_bytes) as u64)
+    ))
+}

@@ -1,0 +1,79 @@
+//! Says what to type instead, for the usual mistakes on a command line.
+
+use std::path::Path;
+
+use clap::error::{ContextKind, ErrorKind};
+
+use crate::output::table_output::is_table_path;
+use crate::syntax::retired;
+
+/// Returns advice to print instead of clap's `error`, if the command line `words` has a known
+/// mistake.
+pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
+    if let Some(advice) = retired::explain(error) {
+        return Some(advice.into());
+    }
+    let argument = error.get(ContextKind::InvalidArg)?.to_string();
+    match error.kind() {
+        ErrorKind::UnknownArgument if argument.starts_with('-') => {
+            Some(match error.get(ContextKind::SuggestedArg) {
+                Some(similar) => format!("there is no option {argument}: did you mean {similar}?"),
+                None => format!("there is no option {argument}: --help lists the options"),
+            })
+        }
+        // Whatever follows the dataset of `infer` is taken for BATCH.
+        ErrorKind::ValueValidation if argument == "[BATCH]" => {
+            explain_surplus(&error.get(ContextKind::InvalidValue)?.to_string(), words)
+        }
+        ErrorKind::UnknownArgument if words.iter().any(|word| word == "infer") => {
+            explain_surplus(&argument, words)
+        }
+        _ => None,
+    }
+}
+
+/// Explains a word of `infer` that comes after the dataset, and is neither a number nor an option.
+fn explain_surplus(surplus: &str, words: &[String]) -> Option<String> {
+    let position = words.iter().position(|word| word == surplus)?;
+    let previous = words[..position].last()?;
+    let is_path = |word: &str| Path::new(word).symlink_metadata().is_ok();
+    // An existing path of the same kind as the dataset, as in `a.csv b.csv`, probably comes from a
+    // glob that the shell has expanded, and is not meant as the output.
+    let is_sibling = Path::new(previous).extension() == Path::new(surplus).extension()
+        && previous.ends_with('/') == surplus.ends_with('/');
+    if is_table_path(surplus) && !(is_sibling && is_path(surplus)) {
+        return Some(format!(
+            "`infer` takes one dataset: to write the table, type `--out {surplus}`"
+        ));
+    }
+    let paths = Vec::from_iter(words[position - 1..].iter().take_while(|word| is_path(word)));
+    if paths.len() < 2 {
+        return None;
+    }
+    Some(format!(
+        "`infer` takes one dataset, but got several paths: put a glob in quotes, as in '{}', so that \
+         the shell does not expand it",
+        guess_glob(&paths)
+    ))
+}
+
+/// Returns a glob that a shell could have expanded to `paths`.
+fn guess_glob(paths: &[&String]) -> String {
+    let mut glob = Vec::new();
+    for (depth, first) in paths[0].split('/').enumerate() {
+        let names =
+            Vec::from_iter(paths.iter().map(|path| path.split('/').nth(depth).unwrap_or_default()));
+        if names.iter().all(|name| *name == first) {
+            glob.push(first.to_string());
+            continue;
+        }
+        let (stem, extension) = first.split_at(first.find('.').unwrap_or(first.len()));
+        let start = stem.trim_end_matches(|letter: char| letter.is_ascii_digit());
+        let start = if names.iter().all(|name| name.starts_with(start)) { start } else { "" };
+        let end = if names.iter().all(|name| name.ends_with(extension)) { extension } else { "" };
+        glob.push(format!("{start}*{end}"));
+    }
+    // Only a final slash makes a glob select the contents of directories.
+    let lacks_slash = Path::new(paths[0]).is_dir() && !paths[0].ends_with('/');
+    glob.join("/") + if lacks_slash { "/" } else { "" }
+}

@@ -1,0 +1,39 @@
+//! Uploads, lists and downloads datasets.
+//!
+//! Where a function takes the name of a dataset, it also takes a
+//! [pattern](dlc_protocol::source::patterns::Pattern) over the SDFS files, in which `cat.jpg` means
+//! `cat*.jpg`.
+
+mod download;
+mod local;
+mod pages;
+mod temporary;
+mod upload;
+
+use dlc_protocol::client::{ReadRequest, Reply};
+use dlc_protocol::source::datasets::{DatasetCommand, DatasetInfo};
+use dlc_protocol::types::FileName;
+
+pub use self::download::{LabelsFile, download};
+pub use self::local::{DatasetError, LocalDataset};
+pub use self::pages::files;
+pub use self::temporary::{TemporaryDataset, TemporaryDatasetError};
+pub use self::upload::{UploadReport, upload};
+use crate::{Client, ClientError, ask};
+
+/// Describes the uploaded datasets, sorted by name.
+///
+/// # Errors
+/// The request fails.
+pub fn list(client: &mut Client) -> Result<Vec<DatasetInfo>, ClientError> {
+    ask!(client.request(ReadRequest::Datasets), Reply::Datasets)
+}
+
+/// Deletes a dataset and its SDFS files atomically, and returns the number of its files.
+///
+/// # Errors
+/// Nothing matches, `dataset` is a pattern that matches files which belong to an uploaded dataset,
+/// or the request fails.
+pub fn delete(client: &mut Client, dataset: &FileName) -> Result<u64, ClientError> {
+    ask!(client.change(DatasetCommand::Delete(dataset.clone())), Reply::Deleted)
+}

@@ -1,0 +1,188 @@
+//! The *recipe* of a run, which is its model and its options, and how two recipes differ.
+//!
+//! Recipes are compared so that a table does not mix the rows of different models by accident.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dlc_protocol::job::{BoxField, ExtraColumn, JobSpec, SelectedOutput};
+use dlc_protocol::model::precision::Precision;
+use dlc_protocol::model::{HubCommit, OutputKind};
+use dlc_protocol::parts::PartsSpec;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// The model and the options with which one run computes its rows.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Recipe {
+    /// The name of the model, for display only.
+    model: String,
+    /// The digest of the model's files, for display only. Models are compared by `identity`.
+    digest: String,
+    /// The properties of the model that determine its rows. See
+    /// [`ModelIdentity::aspects`](dlc_protocol::model::ModelIdentity::aspects).
+    pub(crate) identity: BTreeMap<String, String>,
+    /// The model's commit on Hugging Face, or `None` if it did not come from there.
+    pub(crate) commit: Option<HubCommit>,
+    /// The commit on Hugging Face of the model of `--each-box`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) each_box_commit: Option<HubCommit>,
+    /// The commits on Hugging Face of the models of `--also`, by column name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) also_commits: BTreeMap<String, HubCommit>,
+    /// The job's options by name. Defaults are left out, so that a new option in a later release
+    /// changes no recipe.
+    pub(crate) options: BTreeMap<String, Value>,
+    embedding_length: Option<u32>,
+    /// The types of the columns of the task `raw`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    raw_outputs: Option<Vec<SelectedOutput>>,
+    /// The types of the columns of `--also`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    extra_columns: Vec<ExtraColumn>,
+    /// The extra field that some detectors give each box: a mask, keypoints or corners.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    box_field: Option<BoxField>,
+}
+
+impl Recipe {
+    pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec) -> Recipe {
+        let output = &spec.output;
+        let precision = Some(spec.model.precision).filter(|chosen| *chosen != Precision::Full);
+        let options = [
+            ("task", json!(output.kind)),
+            ("top", json!(output.top)),
+            ("threshold", json!(output.threshold.map(|threshold| threshold.to_string()))),
+            ("embeddings", json!(output.has_embedding)),
+            ("normalize", json!(output.is_normalized)),
+            ("full-decode", json!(output.is_full_decode)),
+            ("precision", json!(precision)),
+            ("tile", json!(output.tiling.map(|tiling| tiling.size))),
+            ("tile overlap", json!(output.tiling.map(|tiling| tiling.overlap))),
+            ("each-box", json!(output.each_box)),
+            ("also", output.also.iter().map(|column| column.name.as_str()).collect()),
+            ("metadata", json!(output.has_metadata)),
+            ("output", output.outputs.iter().map(|output| output.name.as_str()).collect()),
+            ("keep", output.kept.iter().map(|column| column.name.as_str()).collect()),
+            ("column", json!(spec.column)),
+            ("labels", json!(parts.labels.map(|digest| digest.to_string()))),
+        ];
+        let defaults = [Value::Null, json!(false), json!([])];
+        let options = options.into_iter().filter(|(_, value)| !defaults.contains(value));
+        Recipe {
+            model: spec.model.name.to_string(),
+            digest: spec.model.digest.to_string(),
+            identity: parts.model.aspects.clone(),
+            commit: parts.model.commit.clone(),
+            each_box_commit: parts.model.each_box_commit.clone(),
+            also_commits: parts.model.also_commits.clone(),
+            extra_columns: output.also.clone(),
+            box_field: output.box_field,
+            options: options.map(|(name, value)| (name.into(), value)).collect(),
+            embedding_length: parts.embedding_length,
+            raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
+        }
+    }
+
+    /// Describes a difference from `wanted` that changes which columns are read or written, if
+    /// there is any. The text follows the words "computed with" in an error message.
+    pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
+        // Only the first difference is reported. "task" comes first, because a change of the task
+        // explains why other options differ.
+        let mut names =
+            vec!["task", "each-box", "also", "metadata", "embeddings", "keep", "column"];
+        if self.is_classifier() && wanted.is_classifier() {
+            // All classification tasks have the same columns, so "task" is not compared.
+            names.remove(0);
+        }
+        // These options change the schema only by adding or removing the column `top`.
+        if self.has_ranking() != wanted.has_ranking() {
+            names.extend(["top", "threshold"]);
+        }
+        // Only the task `raw` has one column for each selected output.
+        if wanted.raw_outputs.is_some() {
+            names.push("output");
+        }
+        if let Some(name) =
+            names.iter().find(|name| self.options.get(**name) != wanted.options.get(**name))
+        {
+            return Some(self.describe_option(name));
+        }
+        if let Some((old, new)) = self.embedding_length.zip(wanted.embedding_length)
+            && old != new
+        {
+            return Some(describe_lengths(old, new));
+        }
+        if self.box_field != wanted.box_field {
+            return Some(match self.box_field {
+                Some(field) => format!("a model whose boxes have the field `{}`", field.name()),
+                None => "a model whose boxes have no masks, keypoints or corners".into(),
+            });
+        }
+        for (old, new) in self.extra_columns.iter().zip(&wanted.extra_columns) {
+            if old != new {
+                return Some(format!("a model for --also {} that has other outputs", old.name));
+            }
+        }
+        if self.raw_outputs.is_some() && self.raw_outputs != wanted.raw_outputs {
+            return Some("a model whose outputs have other types".into());
+        }
+        None
+    }
+
+    /// Describes a difference from `wanted` that may change the values in the rows, if there is
+    /// any. The text follows the words "computed with" in an error message.
+    pub(crate) fn describe_other_values(&self, wanted: &Recipe) -> Option<String> {
+        if self.identity != wanted.identity {
+            let model = &self.model;
+            let aspects = differing_keys(&self.identity, &wanted.identity).join(" and ");
+            return Some(format!("another model, `{model}`, which differs in its {aspects}"));
+        }
+        let names = differing_keys(&self.options, &wanted.options);
+        names.first().map(|name| self.describe_option(name))
+    }
+
+    fn task(&self) -> Option<OutputKind> {
+        self.options.get("task")?.as_str()?.parse().ok()
+    }
+
+    fn is_classifier(&self) -> bool {
+        self.task().is_some_and(OutputKind::is_classifier)
+    }
+
+    /// Returns whether the rows, or the per-box results of `--each-box`, have the column `top`,
+    /// which lists the highest-scoring labels.
+    fn has_ranking(&self) -> bool {
+        let has = |name| self.options.contains_key(name);
+        has("top") || self.is_classifier() && has("threshold")
+    }
+
+    fn describe_option(&self, name: &str) -> String {
+        match self.options.get(name) {
+            Some(_) if name == "labels" => "other --labels".into(),
+            Some(_) if name == "precision" => "--precision half".into(),
+            None if name == "precision" => "--precision full".into(),
+            Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
+            Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
+            // Tasks with masks or depth maps now imply `--full-decode`. The user cannot turn it
+            // off, so the message names the old release instead of the option.
+            None if name == "full-decode" && self.task().is_some_and(OutputKind::has_map) => {
+                "release 0.2, which decoded large JPEGs at a reduced scale for this task".into()
+            }
+            Some(Value::Bool(_)) => format!("the option --{name}"),
+            Some(value) => format!("the option --{name} {value}"),
+            None => format!("no option --{name}"),
+        }
+    }
+}
+
+pub(crate) fn describe_lengths(old: u32, new: u32) -> String {
+    format!("another model, whose embeddings have {old} values instead of {new}")
+}
+
+fn differing_keys<'a, V: PartialEq>(
+    first: &'a BTreeMap<String, V>,
+    second: &'a BTreeMap<String, V>,
+) -> Vec<&'a str> {
+    let keys = BTreeSet::from_iter(first.keys().chain(second.keys()).map(String::as_str));
+    keys.into_iter().filter(|key| first.get(*key) != second.get(*key)).collect()
+}

@@ -1,0 +1,366 @@
+//! Looks up inputs among the rows of earlier runs, to decide which inputs must be computed.
+//!
+//! The index takes 66 bytes per file or entry, and a few ranges per shard.
+//!
+//! With `--append`, an input that has no row under its own name is also looked up under the names
+//! that other datasets may have given it: see [`roots`](crate::settings::roots).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, PartName, Verdict};
+use rangemap::RangeSet;
+
+use crate::part::index::{ShardId, Span};
+use crate::settings::roots::{Alias, Roots};
+use crate::table::table_lease::TableLeaseRecord;
+use crate::table::{Part, Table, covers, range_set, result_serials};
+
+/// The average number of rows per hash bucket.
+const BUCKET_ROWS: usize = 4;
+/// The maximum number of earlier rows with the same image path or URL that are searched for a
+/// reusable result. A list may repeat an address many times.
+const REUSE_CANDIDATES_MAX: usize = 64;
+
+/// An in-memory index of the rows that a table had when a run began.
+pub struct EarlierRows {
+    /// The rows of image files and list entries, sorted by key and [`class`]. Each of these spans
+    /// is a single row, whose input is identified by `first`.
+    rows: Vec<Span>,
+    /// The position in `rows` at which each bucket begins, followed by the end of the last bucket.
+    /// Keys are hashes, so all buckets have about the same size, and a lookup costs only two CPU
+    /// cache misses.
+    starts: Vec<usize>,
+    /// The serials of all rows with a result.
+    pub(crate) results: RangeSet<u64>,
+    /// The serials of the results, and of the error rows that a new attempt would only repeat.
+    lasting: RangeSet<u64>,
+    /// The serials of all error rows.
+    errors: RangeSet<u64>,
+    /// For each shard, the hashes of those of its revisions that have rows.
+    shards: BTreeMap<ShardId, BTreeSet<u64>>,
+    /// The serials of the rows whose input is the last in its shard. They mark where each shard's
+    /// rows end.
+    last_members: BTreeSet<u64>,
+    is_appending: bool,
+    roots: Roots,
+}
+
+impl fmt::Debug for EarlierRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} earlier rows and {} shards", self.rows.len(), self.shards.len())
+    }
+}
+
+/// Maps `key` to a bucket, such that sorted keys have ascending buckets.
+fn bucket_of(key: [u64; 2], buckets: usize) -> usize {
+    ((u128::from(key[0]) * buckets as u128) >> u64::BITS) as usize
+}
+
+/// Returns the row's *class*, a secondary sort key that puts results before errors. Rows with the
+/// same identity key and the same class are interchangeable.
+fn class(row: &Span) -> (bool, u64, u64) {
+    (row.is_error, row.first.variant, row.first.revision)
+}
+
+/// Returns the rows whose `sort_key` equals `wanted`. `rows` must be sorted by that key.
+fn equal_range<K: Ord>(rows: &[Span], wanted: K, sort_key: impl Fn(&Span) -> K) -> &[Span] {
+    let rest = &rows[rows.partition_point(|row| sort_key(row) < wanted)..];
+    &rest[..rest.partition_point(|row| sort_key(row) == wanted)]
+}
+
+/// Returns the lookup result for an input that is matched with no earlier row.
+fn unclaimed(state: InputState) -> Verdict {
+    Verdict { state, claimed: Identity::NO_SERIAL..Identity::NO_SERIAL, known_as: None }
+}
+
+impl EarlierRows {
+    /// Indexes the rows that earlier runs have left in `table`. Replaced rows must have been
+    /// removed already. The rows of [damaged](crate::maintenance::damage) parts count as errors.
+    pub(crate) fn new(
+        table: &Table,
+        damaged: &BTreeMap<PartName, Option<Part>>,
+        record: &TableLeaseRecord,
+    ) -> EarlierRows {
+        let TableLeaseRecord { first_epoch, ref settings, .. } = *record;
+        let spans = || {
+            let intact = table.earlier(first_epoch).flat_map(|part| &part.index.spans).copied();
+            let damaged = damaged.values().flatten().flat_map(|part| &part.index.spans);
+            intact.chain(damaged.map(Span::as_failed))
+        };
+        let mut rows = Vec::new();
+        let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
+        // No input claims the error row of an invalid record, or of an unread or missing path,
+        // because each run writes those rows anew.
+        for span in spans().filter(|span| !span.first.kind.is_fault()) {
+            match span.shard() {
+                Some(shard) => {
+                    shards.entry(shard).or_default().insert(span.first.revision);
+                }
+                None => rows.push(span),
+            }
+        }
+        rows.sort_unstable_by_key(|row| (row.first.key, class(row), row.first.serial()));
+        let buckets = rows.len() / BUCKET_ROWS + 1;
+        let mut starts = Vec::with_capacity(buckets + 1);
+        for (index, row) in rows.iter().enumerate() {
+            starts.resize(bucket_of(row.first.key, buckets) + 1, index);
+        }
+        starts.resize(buckets + 1, rows.len());
+        let last_members = spans().filter(|span| span.first.kind == IdentityKind::LastMember);
+        EarlierRows {
+            rows,
+            starts,
+            results: result_serials(table.earlier(first_epoch)),
+            lasting: range_set(spans().filter(|span| span.is_lasting()).map(|span| span.serials())),
+            errors: range_set(spans().filter(|span| span.is_error).map(|span| span.serials())),
+            shards,
+            last_members: last_members.map(|span| span.first.serial()).collect(),
+            is_appending: settings.append,
+            roots: settings.roots(),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.results.is_empty() && self.errors.is_empty()
+    }
+
+    /// Compares each input of one page with its row from an earlier run, and returns the verdicts
+    /// in order. `claimed` has the serials that the inputs of earlier pages have claimed.
+    pub fn lookup(&self, inputs: &[NamedIdentity], claimed: &RangeSet<u64>) -> Vec<Verdict> {
+        let mut claims = Claims { earlier: claimed, own: BTreeSet::new(), taken: BTreeMap::new() };
+        // A list may repeat an address. Entries with unchanged kept values claim their rows first,
+        // so that an entry with new values cannot take the row of a later entry.
+        let mut own_rows = Vec::with_capacity(inputs.len());
+        for input in inputs {
+            own_rows.push(self.claim_own_result(&input.identity, &mut claims));
+        }
+        let mut verdicts = Vec::with_capacity(inputs.len());
+        for (NamedIdentity { identity, name }, own_row) in inputs.iter().zip(own_rows) {
+            let (input, other_name) = self.as_known(*identity, name);
+            let verdict = match input.kind {
+                _ if let Some(row) = own_row => compare(&input, row),
+                IdentityKind::File => self.lookup_file(input, name),
+                IdentityKind::Entry => self.lookup_entry(&input, name, &mut claims),
+                IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
+                IdentityKind::Shard => self.lookup_shard(&input),
+                IdentityKind::Invalid | IdentityKind::Unread | IdentityKind::Missing => {
+                    unclaimed(InputState::New)
+                }
+            };
+            let known_as = other_name.map(|name| NamedIdentity { identity: input, name }.into());
+            verdicts.push(Verdict { known_as, ..verdict });
+        }
+        verdicts
+    }
+
+    /// Compares an image file with its earlier row. `name` is its path below the dataset's root. A
+    /// dataset has each file only once, so no other input competes for the row.
+    pub fn lookup_file(&self, file: Identity, name: &str) -> Verdict {
+        if let Some(row) = self.file_row(&Alias { key: file.key, root: self.roots.current }) {
+            return compare(&file, row);
+        }
+        if !self.is_appending {
+            return unclaimed(InputState::New);
+        }
+        // With `--append`, another dataset may have had the file: below another root, or in a list.
+        let aliases = self.roots.aliases(&file, name);
+        if let Some(row) = aliases.iter().find_map(|alias| self.file_row(alias)) {
+            return compare_image(&file, row);
+        }
+        let address = self.roots.address(self.roots.current, name);
+        match self.with_key(Identity::new(IdentityKind::Entry, address.as_bytes()).key).first() {
+            Some(row) => compare_image(&file, row),
+            None => unclaimed(InputState::New),
+        }
+    }
+
+    /// Returns the identity that an input with this `name` has in the table, and the name of its
+    /// row if that is another name.
+    ///
+    /// If the table has a shard under the name that another dataset gave it, that name is used. It
+    /// determines the serials of the shard's members, and thus which rows they replace.
+    fn as_known(&self, input: Identity, name: &str) -> (Identity, Option<String>) {
+        let own = input.below_root(self.roots.current);
+        let belongs_to_shard = input.kind.is_member()
+            || matches!(input.kind, IdentityKind::Shard | IdentityKind::Invalid);
+        if !belongs_to_shard || self.shards.contains_key(&(own.key, own.root_index())) {
+            return (own, None);
+        }
+        for alias in self.roots.aliases(&input, name) {
+            if self.shards.contains_key(&(alias.key, alias.root)) {
+                let known = Identity { key: alias.key, variant: alias.root, ..input };
+                return (known, Some(self.roots.rename(name, &alias)));
+            }
+        }
+        (own, None)
+    }
+
+    fn file_row(&self, name: &Alias) -> Option<&Span> {
+        self.with_key(name.key).iter().find(|row| row.first.root_index() == name.root)
+    }
+
+    /// Returns the serial of an earlier result for the same image, which `entry` can copy.
+    pub(crate) fn find_reusable_result(&self, entry: &Identity) -> Option<u64> {
+        let mut rows = self.with_key(entry.key).iter().take(REUSE_CANDIDATES_MAX);
+        let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
+        Some(row.first.serial())
+    }
+
+    fn with_key(&self, key: [u64; 2]) -> &[Span] {
+        let bucket = bucket_of(key, self.starts.len() - 1);
+        let bucket = &self.rows[self.starts[bucket]..self.starts[bucket + 1]];
+        equal_range(bucket, key, |row| row.first.key)
+    }
+
+    /// Reserves and returns an earlier result that has the same address and kept values as `entry`,
+    /// preferably a result whose input is unchanged. Returns `None` if there is no such result, or
+    /// if `entry` is not from a list.
+    fn claim_own_result(&self, entry: &Identity, claims: &mut Claims) -> Option<&Span> {
+        if entry.kind != IdentityKind::Entry {
+            return None;
+        }
+        let wanted = (false, entry.kept_hash());
+        let results = equal_range(self.with_key(entry.key), wanted, |row| {
+            (row.is_error, row.first.kept_hash())
+        });
+        let identical = equal_range(results, entry.revision, |row| row.first.revision);
+        claims.take(identical).or_else(|| claims.take(results))
+    }
+
+    /// Looks up an entry after `claim_own_result` has found no result with the same address and the
+    /// same kept values.
+    fn lookup_entry(&self, entry: &Identity, address: &str, claims: &mut Claims) -> Verdict {
+        let all = self.with_key(entry.key);
+        let (results, errors) = all.split_at(all.partition_point(|row| !row.is_error));
+        // With `--append`, other kept values add a row instead of changing an earlier row.
+        if !self.is_appending
+            && let Some(row) = claims.take(results)
+        {
+            return compare(entry, row);
+        }
+        let own_errors = equal_range(errors, entry.kept_hash(), |row| row.first.kept_hash());
+        if let Some(row) = claims.take(own_errors) {
+            return compare(entry, row);
+        }
+        if !self.is_appending {
+            return unclaimed(InputState::New);
+        }
+        // A directory that the table has read may have had the same file.
+        for alias in self.roots.aliases_of_address(address.as_bytes()) {
+            if let Some(file_row) = self.file_row(&alias)
+                && let Some(row) = claims.take(std::slice::from_ref(file_row))
+            {
+                return compare_image(entry, row);
+            }
+        }
+        match self.find_reusable_result(entry) {
+            // The entry needs a row of its own, but can copy the result of the same image.
+            Some(_) => unclaimed(InputState::Retained),
+            None => unclaimed(InputState::New),
+        }
+    }
+
+    fn lookup_member(&self, member: &Identity) -> Verdict {
+        // The serial depends on the shard's revision, so a member finds only rows of the same
+        // bytes. Rows of other revisions are not claimed here: they are later pruned by name.
+        let serial = member.serial();
+        let mut revisions =
+            self.shards.get(&(member.key, member.root_index())).into_iter().flatten();
+        if self.lasting.contains(&serial) {
+            Verdict { state: InputState::Unchanged, claimed: serial..serial + 1, known_as: None }
+        } else if self.errors.contains(&serial) {
+            unclaimed(InputState::Failed)
+        } else if revisions.any(|revision| *revision != member.revision) {
+            unclaimed(InputState::Changed)
+        } else {
+            unclaimed(InputState::New)
+        }
+    }
+
+    /// Looks up a whole shard among the earlier rows. The shard need not be read if every member up
+    /// to the last has a result, or an error row that a new attempt would only repeat.
+    fn lookup_shard(&self, shard: &Identity) -> Verdict {
+        let Some(revisions) = self.shards.get(&(shard.key, shard.root_index())) else {
+            return unclaimed(InputState::New);
+        };
+        if !revisions.contains(&shard.revision) {
+            return unclaimed(InputState::Changed);
+        }
+        let first = shard.serial();
+        // If the shard's last member has no row, the search returns a row of another shard. The
+        // range then has a gap, so the shard is read.
+        match self.last_members.range(first..).next().map(|last| first..last + 1) {
+            Some(claimed) if covers(&self.lasting, &claimed) => {
+                Verdict { state: InputState::Unchanged, claimed, known_as: None }
+            }
+            _ => unclaimed(InputState::Incomplete),
+        }
+    }
+}
+
+/// Compares an image file or a list entry with its `row` from an earlier run, to decide whether the
+/// model must run again.
+fn compare(input: &Identity, row: &Span) -> Verdict {
+    // `UNKNOWN` means that the file could not be examined, so it does not even match itself.
+    let is_same = |new, old| new != Identity::UNKNOWN && new == old;
+    let is_same_row = is_same(input.revision, row.first.revision);
+    let is_same_image = is_same(input.content, row.first.content);
+    let state = if row.is_undecodable() && is_same_row && is_same_image {
+        // The same decoder would refuse the same bytes again.
+        InputState::Unchanged
+    } else if row.is_error {
+        // The cause may be gone even if the file is the same, so every run tries again.
+        InputState::Failed
+    } else if is_same_row && is_same_image {
+        InputState::Unchanged
+    } else if is_same_row || is_same_image {
+        // The result still holds, and only the name, the true label or the kept values are new.
+        InputState::Retained
+    } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
+        // The input is read again. If that fails too, as in an outage, the earlier result stays,
+        // because a failure to read never replaces a result.
+        InputState::Unknown
+    } else {
+        InputState::Changed
+    };
+    // The input still exists, whatever its state, so its row must not count as vanished.
+    Verdict { state, claimed: row.serials(), known_as: None }
+}
+
+/// Compares an image file or an entry with its `row` from an earlier run over another dataset. As
+/// long as the image is unchanged, the row keeps its name and its true label.
+fn compare_image(input: &Identity, row: &Span) -> Verdict {
+    let verdict = compare(input, row);
+    match verdict.state {
+        InputState::Retained => Verdict { state: InputState::Unchanged, ..verdict },
+        _ => verdict,
+    }
+}
+
+/// The earlier rows that are already matched with entries of the job's list. A list may repeat an
+/// address, and each occurrence needs a row of its own.
+struct Claims<'a> {
+    /// The serials that earlier pages have claimed.
+    earlier: &'a RangeSet<u64>,
+    /// The serials that the current page has claimed.
+    own: BTreeSet<u64>,
+    /// The position at which the search resumes in each slice of rows, by the slice's first serial
+    /// and length. This avoids quadratic time if a list names one image a million times.
+    taken: BTreeMap<(u64, usize), usize>,
+}
+
+impl Claims<'_> {
+    /// Reserves and returns the first of `rows` that is not matched with an input yet.
+    fn take<'a>(&mut self, rows: &'a [Span]) -> Option<&'a Span> {
+        let taken = self.taken.entry((rows.first()?.first.serial(), rows.len())).or_default();
+        while let Some(row) = rows.get(*taken) {
+            *taken += 1;
+            let serial = row.first.serial();
+            if !self.earlier.contains(&serial) && self.own.insert(serial) {
+                return Some(row);
+            }
+        }
+        None
+    }
+}

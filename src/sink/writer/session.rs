@@ -1,0 +1,178 @@
+//! A writer's work under one [table lease](crate::table::table_lease): it reads which rows the
+//! table already has, adds the workers' parts, and closes the table.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::parts::{DestinationFile, Opened, PartsSummary};
+use dlc_protocol::types::Time;
+
+use crate::error::WriteError;
+use crate::orders::{Goal, PendingPart, WriterOrders};
+use crate::storage::batches::Batches;
+use crate::table::destination::{Destination, Editor};
+use crate::table::earlier::EarlierRows;
+use crate::table::manifest;
+use crate::table::table_lease::{TABLE_LEASE_TIME, TableLease};
+use crate::table::{common_columns, count_results};
+use crate::writer::adoption::{Adopted, adopt};
+use crate::writer::closing::Closing;
+use crate::writer::opening::Opening;
+
+/// The pause after a part could not be read from SDFS.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The result of one [`Session::step`].
+pub(crate) enum Progress {
+    Busy,
+    /// The step has only worked on the renewal of the table lease.
+    Renewing,
+    /// There is nothing to do until this time, or until the Raft log brings new instructions.
+    Idle(Time),
+    Opened(Opened, Arc<EarlierRows>),
+    /// These parts of the job have been added to the table, or were found to be lost.
+    Adopted(Adopted),
+    Closed(Option<PartsSummary>),
+}
+
+enum Phase {
+    Opening(Opening),
+    Appending(Arc<EarlierRows>),
+    Closing(Closing),
+}
+
+/// The state of a writer while it holds one table lease. A step that fails transiently is repeated,
+/// and any other failure ends the session.
+pub(crate) struct Session {
+    pub(crate) destination: Destination,
+    phase: Phase,
+    /// The progress to report once the queued changes are durable.
+    pending_progress: Option<Progress>,
+}
+
+impl Session {
+    pub(crate) fn new(lease: TableLease) -> Session {
+        Session {
+            destination: Destination::new(lease),
+            phase: Phase::Opening(Opening::new()),
+            pending_progress: None,
+        }
+    }
+
+    /// Returns the epoch of this session's table lease. Returns `None` while the table is being
+    /// opened or closed, and so takes no parts from workers.
+    pub(crate) fn staging_epoch(&self) -> Option<u32> {
+        match self.phase {
+            Phase::Appending(_) => Some(self.destination.lease.epoch),
+            Phase::Opening(_) | Phase::Closing(_) => None,
+        }
+    }
+
+    /// Returns how many parts the current scan of the table has yet to read or to rewrite.
+    pub(crate) fn parts_left(&self) -> usize {
+        match &self.phase {
+            Phase::Opening(opening) => opening.parts_left(),
+            Phase::Appending(_) => 0,
+            Phase::Closing(closing) => closing.parts_left(),
+        }
+    }
+
+    /// Performs one queued file operation, or queues the next operations. `pending` are the parts
+    /// of `orders` that this writer has neither added to the table nor found lost.
+    pub(crate) fn step(
+        &mut self,
+        now: Time,
+        orders: &WriterOrders,
+        pending: &[&PendingPart],
+        batches: Batches,
+    ) -> Result<Progress, WriteError> {
+        let lease = &mut self.destination.lease;
+        // Queued changes go first, because everything below assumes that they are durable.
+        if !lease.is_idle() {
+            lease.step(batches)?;
+            return Ok(if lease.is_renewing() { Progress::Renewing } else { Progress::Busy });
+        }
+        if let Some(progress) = self.pending_progress.take() {
+            return Ok(progress);
+        }
+        if lease.record.is_released {
+            return Ok(Progress::Closed(lease.record.table.clone()));
+        }
+        // This node's log was behind when it took the table lease. The job had opened the table
+        // under another lease, and has matched its inputs with the rows that it found then.
+        if orders.first_epoch.is_some_and(|epoch| epoch != lease.record.first_epoch) {
+            return Err(WriteError::TakenOver);
+        }
+        // `first_epoch` is set once the Raft log has recorded that the job has opened the table.
+        lease.record.is_confirmed |= orders.first_epoch.is_some();
+        // The job may have ended while this node was cut off from the log. So the table lease is
+        // left to expire while the writer waits for its confirmation.
+        let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Appending(_));
+        let renew_at = if is_waiting { now + TABLE_LEASE_TIME } else { lease.renew(now) };
+        if !lease.is_idle() {
+            return Ok(Progress::Renewing);
+        }
+        let mut editor = Editor { destination: &mut self.destination, orders, batches };
+        match &mut self.phase {
+            Phase::Opening(opening) if opening.is_done() => return Ok(self.open()),
+            Phase::Opening(opening) => opening.step(&mut editor)?,
+            Phase::Appending(earlier) => {
+                plant_early_manifest(&mut editor, pending);
+                if let Some(adopted) = adopt(&mut editor, earlier, pending)? {
+                    // Reported rows are final, so the report waits until the queued changes are
+                    // made.
+                    self.pending_progress = Some(Progress::Adopted(adopted));
+                } else if orders.goal != Goal::Collect {
+                    // An abandoned job does not wait for unreadable parts: the next run computes
+                    // their rows.
+                    self.phase = Phase::Closing(Closing::new(&mut editor));
+                } else if pending.is_empty() {
+                    return Ok(Progress::Idle(renew_at));
+                } else {
+                    return Ok(Progress::Idle(renew_at.min(now + READ_RETRY_DELAY)));
+                }
+            }
+            Phase::Closing(closing) => closing.step(&mut editor)?,
+        }
+        Ok(Progress::Busy)
+    }
+
+    /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept parts.
+    fn open(&mut self) -> Progress {
+        let Destination { lease, table, damaged, .. } = &mut self.destination;
+        let first_epoch = lease.record.first_epoch;
+        // The run's own parts do not count, so that all of its writers report the same.
+        let parts = table.earlier(first_epoch);
+        // The baseline is the number of results against which the table's shrinking is measured. If
+        // no completed run has set it, use the current number, and save it, because a later writer
+        // may find fewer results.
+        let earlier_results = count_results(parts.clone());
+        if lease.record.settings.baseline_results.is_none() && earlier_results > 0 {
+            lease.record.settings.baseline_results = Some(earlier_results);
+            lease.save_record();
+        }
+        let opened = Opened {
+            first_epoch,
+            tag: lease.record.settings.tag(),
+            earlier_columns: common_columns(damaged.values().flatten().chain(parts)),
+            unchanged_files: Arc::default(),
+            retained_files: Vec::new(),
+            claimed: Vec::new(),
+            earlier_format: lease.record.settings.dataset_format,
+            root_index: lease.record.settings.roots().current,
+            replaced: Vec::new(),
+        };
+        let earlier = Arc::new(EarlierRows::new(table, damaged, &lease.record));
+        self.phase = Phase::Appending(earlier.clone());
+        Progress::Opened(opened, earlier)
+    }
+}
+
+/// Injects the bug [`Failpoint::ManifestBeforeParts`], if the simulator has activated it.
+fn plant_early_manifest(editor: &mut Editor, pending: &[&PendingPart]) {
+    if !pending.is_empty() && failpoints::is_active(Failpoint::ManifestBeforeParts) {
+        let Destination { lease, table, .. } = editor.destination;
+        lease.publish(DestinationFile::Manifest, manifest::complete(&lease.record, table, 0));
+    }
+}

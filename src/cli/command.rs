@@ -4,13 +4,13 @@
 
 use clap::{CommandFactory as _, Parser};
 use dlc_client::jobs::request::parse_dataset;
-use dlc_protocol::text::positive;
+use dlc_protocol::types::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
-use crate::embed_text::EmbedTextArguments;
-use crate::infer::{InferArguments, UsageError};
-use crate::predictor::PackArguments;
-use crate::{mistakes, retired};
+use crate::jobs::infer::{InferArguments, UsageError};
+use crate::local::embed_text::EmbedTextArguments;
+use crate::local::predictor::PackArguments;
+use crate::syntax::{mistakes, retired};
 
 /// The sections of `help`, each with the name of its first command.
 const HELP_SECTIONS: [(&str, &str); 6] = [

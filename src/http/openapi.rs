@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use dlc_client::jobs::request::JobRequest;
-use dlc_protocol::json::{self, JsonKind};
+use dlc_protocol::encoding::json::{self, JsonKind};
 use schemars::JsonSchema as _;
 use schemars::generate::SchemaSettings;
 use serde_json::Value;

@@ -10,7 +10,7 @@ use dlc_model::backend::{
     Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, Device, WeightsError,
 };
 use dlc_model::manifest::{Architecture, Manifest};
-use dlc_protocol::precision::Arithmetic;
+use dlc_protocol::model::precision::Arithmetic;
 use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
 use dlc_util::compute_threads;

@@ -13,9 +13,9 @@ use std::num::NonZero;
 use dlc_model::postprocess::{DETECTORS, OutputRequest, ROWS};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::{EXTRA_MODELS_MAX, JobSpec, SinkSpec};
+use dlc_protocol::model::precision::Precision;
 use dlc_protocol::parts::TableChange;
-use dlc_protocol::precision::Precision;
-use dlc_protocol::text::positive;
+use dlc_protocol::types::text::positive;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 

@@ -1,7 +1,7 @@
 //! The report of a job that is not a detection job: some results, and the first errors.
 
 use askama::Template;
-use dlc_protocol::address::redact;
+use dlc_protocol::source::address::redact;
 use dlc_util::terminal::counted;
 
 use super::labels::LabelSections;

@@ -2,7 +2,7 @@
 
 use std::num::NonZero;
 
-use dlc_protocol::accuracy::Accuracy;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::results::Row;
 use ndarray::array;
 use serde_json::{Value, json};

@@ -18,13 +18,13 @@ mod shard_reads;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::LeasedRead;
-use dlc_protocol::listing::{CursorId, ListRequest, ListedFile, ListedPage};
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::parts::LookupReply;
 use dlc_protocol::results::Row;
-use dlc_protocol::splits::ReadReply;
-use dlc_protocol::stored::Stored as _;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::LeasedRead;
+use dlc_protocol::scheduler::splits::ReadReply;
+use dlc_protocol::source::listing::{CursorId, ListRequest, ListedFile, ListedPage};
 use dlc_protocol::types::{NodeId, Term, Time};
 
 use self::listing::Lister;

@@ -7,8 +7,8 @@
 //! then starve the other jobs, so the job shares the node by time: after each of its tasks, the
 //! other jobs get the node for as long as that task has taken.
 
-use dlc_protocol::held::HoldOrder;
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::scheduler::held::HoldOrder;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{Assignment, UpcomingJob};
 use dlc_protocol::types::{JobId, NodeId, Time};
 

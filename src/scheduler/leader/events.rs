@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::held::PartFailure;
-use dlc_protocol::listing::{ListRequest, ListedFile, ListedPage};
 use dlc_protocol::parts::{InspectionReply, LookupReply};
+use dlc_protocol::scheduler::held::PartFailure;
+use dlc_protocol::scheduler::splits::ReadReply;
 use dlc_protocol::scheduler::{TaskReport, WorkerReport, WorkerStatus};
-use dlc_protocol::splits::ReadReply;
+use dlc_protocol::source::listing::{ListRequest, ListedFile, ListedPage};
 use dlc_protocol::types::{BlobId, JobId, NodeId, Time};
 
 use super::Scheduler;

@@ -16,11 +16,11 @@ mod results;
 mod tasks;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::Decoding;
-use dlc_protocol::leases::LeaseReport;
 use dlc_protocol::model::ModelKey;
-use dlc_protocol::splits::ReadReply;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::LeaseReport;
+use dlc_protocol::scheduler::splits::ReadReply;
 use dlc_protocol::types::{JobId, NodeId, Term, Time};
 
 pub(crate) use self::tasks::{PREFETCH_INPUTS_MAX, automatic_batch};

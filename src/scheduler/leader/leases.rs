@@ -26,9 +26,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{Input, LeaseReport, LeaseUpdate, LeasedRead};
-use dlc_protocol::listing::ReadId;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeasedRead};
+use dlc_protocol::source::listing::ReadId;
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 pub(crate) use self::grants::Grants;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 use std::time::Duration;
 
-use dlc_protocol::address::is_below;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::scheduler::{Assignment, LoadFailure, WorkerStatus};
+use dlc_protocol::source::address::is_below;
 use dlc_protocol::types::{NodeId, Time};
 
 pub(crate) use self::record::{LARGE_TASK_INPUTS_MAX, WorkerRecord};

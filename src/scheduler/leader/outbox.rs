@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::held::StagingArea;
-use dlc_protocol::leases::{LeaseUpdate, LeaseVersion};
-use dlc_protocol::listing::ListRequest;
 use dlc_protocol::parts::{InspectionRequest, LookupRequest};
+use dlc_protocol::scheduler::held::StagingArea;
+use dlc_protocol::scheduler::leases::{LeaseUpdate, LeaseVersion};
+use dlc_protocol::scheduler::splits::ReadOrder;
 use dlc_protocol::scheduler::{Assignment, AssignmentId, FinishedTask, JobCommand};
-use dlc_protocol::splits::ReadOrder;
+use dlc_protocol::source::listing::ListRequest;
 use dlc_protocol::types::{JobId, NodeId, Term, Time};
 
 use super::job_file::JobFile;

@@ -21,10 +21,10 @@ mod writers;
 use std::collections::BTreeSet;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::held::PartFailure;
 use dlc_protocol::parts::InspectionReply;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::scheduler::held::PartFailure;
 use dlc_protocol::types::{BlobId, NodeId, Time};
 
 use self::losses::Losses;

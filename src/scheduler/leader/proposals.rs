@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use dlc_protocol::listing::PAGE_SHARDS_MAX;
+use dlc_protocol::scheduler::splits::LoggedSplit;
 use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
-use dlc_protocol::splits::LoggedSplit;
+use dlc_protocol::source::listing::PAGE_SHARDS_MAX;
 use dlc_protocol::types::Time;
 
 /// The bounds of the time for which a batch stays open. The counts and rates of jobs lag by this

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::listing::Access;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{Canary, TaskReport};
+use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use super::blame::{Evidence, RETRY_INTERVAL};
@@ -82,12 +82,7 @@ impl SourceHealth {
     }
 
     /// Returns as many of the `offered` canaries as `job` needs.
-    pub(crate) fn renew(
-        &mut self,
-        now: Time,
-        job: &Job,
-        offered: &[Canary],
-    ) -> Vec<Canary> {
+    pub(crate) fn renew(&mut self, now: Time, job: &Job, offered: &[Canary]) -> Vec<Canary> {
         let taken = Vec::from_iter(offered.iter().take(self.canaries_wanted(now, job)).cloned());
         if !taken.is_empty() {
             self.renew_at = now + RENEWAL_INTERVAL;
@@ -96,11 +91,7 @@ impl SourceHealth {
     }
 
     /// Returns a canary for a task with these `inputs`, if the job has one.
-    pub(crate) fn choose_canary<'a>(
-        &self,
-        job: &'a Job,
-        inputs: &InputSet,
-    ) -> Option<&'a Canary> {
+    pub(crate) fn choose_canary<'a>(&self, job: &'a Job, inputs: &InputSet) -> Option<&'a Canary> {
         // A canary can be among the inputs if its row was lost, and must be computed again.
         let others =
             Vec::from_iter(job.canaries.iter().filter(|canary| !inputs.contains(&canary.index)));

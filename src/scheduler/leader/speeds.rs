@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dlc_protocol::metrics::stages::{Stage, StageTimes};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::TaskReport;
-use dlc_protocol::stages::{Stage, StageTimes};
 use dlc_protocol::types::{NodeId, Time};
 
 use super::task::AssignedTask;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::metrics::stages::StageTimes;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{Assignment, AssignmentId, RunningTask};
-use dlc_protocol::stages::StageTimes;
 use dlc_protocol::types::{JobId, Time};
 
 use crate::Retransmitter;

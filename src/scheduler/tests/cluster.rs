@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::FRAME_MAX;
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobInfo, JobStats};
-use dlc_protocol::held::PartReport;
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::job::{JobSpec, OutputSpec, SinkSpec};
-use dlc_protocol::listing::ListedFile;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::parts::{Landmark, Opened, PartsSpec, SettingsTag, WriterActivity, WriterEvent};
 use dlc_protocol::results::{PartKind, Row};
+use dlc_protocol::scheduler::held::PartReport;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::stored::Stored as _;
+use dlc_protocol::source::listing::ListedFile;
 use dlc_protocol::types::{BlobId, Digest, JobId, NodeId, Rng, Term, Time, WallTime};
 use test_fixtures::{blob, model, node, upload};
 

@@ -1,11 +1,11 @@
 //! The directory `/data`, which has loose files or tar shards.
 
-use dlc_protocol::listing::{
+use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_protocol::source::listing::{
     Cursor, FilePart, FileStamp, ListRequest, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX,
     RelativePath, ShardFailure, Survey,
 };
-use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::selection::Selection;
+use dlc_protocol::source::selection::Selection;
 
 use super::Inputs;
 

@@ -4,14 +4,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::accuracy::Accuracy;
 use dlc_protocol::client::{JobStats, JobStatus, Refusal};
 use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::omissions::Tally;
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::{LoggedPart, PartKind};
 use dlc_protocol::scheduler::{FinishedTask, HeldByTask, JobControl, LoggedRow};
 use dlc_protocol::sdfs::UploadedFile;
+use dlc_protocol::source::omissions::Tally;
 use dlc_protocol::types::{JobId, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 

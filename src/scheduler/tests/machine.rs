@@ -6,18 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use dlc_protocol::held::{PartFailure, PartFormat, PartOrder, PartTarget, StagingArea};
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::listing::{Access, ListRequest};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{
-    AccessFault, InspectionReply, InspectionRequest, TableLeaseStamp, MarkerId, Observation, RunId,
-    Sight, WriterActivity, WriterStatus,
+    AccessFault, InspectionReply, InspectionRequest, MarkerId, Observation, RunId, Sight,
+    TableLeaseStamp, WriterActivity, WriterStatus,
 };
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::SchedulerMessage;
+use dlc_protocol::scheduler::held::{PartFailure, PartFormat, PartOrder, PartTarget, StagingArea};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::task::{Listed, Task, TaskResult};
 use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::task::{Listed, Task, TaskResult};
+use dlc_protocol::source::listing::{Access, ListRequest};
 use dlc_protocol::types::{Digest, Incarnation, JobId, NodeId, Rng, Time};
 use test_fixtures::{model, row};
 

@@ -13,13 +13,13 @@ use std::error::Error;
 use std::str::FromStr;
 use std::time::Duration;
 
-use dlc_protocol::held::PartFailure;
-use dlc_protocol::input_set::InputSet;
 use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::listing::Access;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{Landmark, WriterActivity};
+use dlc_protocol::scheduler::held::PartFailure;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{JobControl, LoadFailure};
+use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::{Digest, JobId, NodeId};
 use test_fixtures::{blob, inputs, model, node, row};
 

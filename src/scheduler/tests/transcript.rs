@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::held::PartFailure;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::listing::{Access, Cursor, CursorId, ListRequest, ListedPage};
 use dlc_protocol::parts::{InspectionReply, Sight, WriterEvent};
 use dlc_protocol::results::LoggedPart;
+use dlc_protocol::scheduler::held::PartFailure;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::splits::{LoggedSplit, ReadReply, SplitContent};
+use dlc_protocol::scheduler::task::Task;
 use dlc_protocol::scheduler::{
     Assignment, FinishedTask, JobCommand, LoggedRow, SchedulerMessage, WorkerReport,
 };
-use dlc_protocol::splits::{LoggedSplit, ReadReply, SplitContent};
-use dlc_protocol::task::Task;
+use dlc_protocol::source::listing::{Access, Cursor, CursorId, ListRequest, ListedPage};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use super::cluster::Message;

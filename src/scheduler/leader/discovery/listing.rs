@@ -1,14 +1,14 @@
 //! Lists a job's root: asks a node that can read it for one page at a time.
 //!
-//! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::listing`].
+//! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::source::listing`].
 //! The shards that the listing finds are left to [`shard_reads`](super::shard_reads).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::listing::{Access, Cursor, CursorId, ListRequest, PAGE_SHARDS_MAX};
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::source::listing::{Access, Cursor, CursorId, ListRequest, PAGE_SHARDS_MAX};
 use dlc_protocol::types::{Digest, JobId, NodeId, Time};
 
 use crate::Retransmitter;

@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::kept;
-use dlc_protocol::listing::{
+use dlc_protocol::parts::LookupReply;
+use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::scheduler::splits::{LoggedSplit, RangeSummary, ReadReply, SplitContent};
+use dlc_protocol::source::kept;
+use dlc_protocol::source::listing::{
     Cursor, CursorId, ListedFile, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, ReadId,
     WITNESSES_MAX,
 };
-use dlc_protocol::parts::LookupReply;
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::splits::{LoggedSplit, RangeSummary, ReadReply, SplitContent};
 use dlc_protocol::types::{JobId, NodeId, Time};
 
 use super::lookup::{Lookup, apply_verdicts};

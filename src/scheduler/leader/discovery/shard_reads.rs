@@ -1,6 +1,6 @@
 //! Decides which node reads which range of a shard.
 //!
-//! A node reads the next range of a shard to find a new [split](dlc_protocol::splits). It reads the
+//! A node reads the next range of a shard to find a new [split](dlc_protocol::scheduler::splits). It reads the
 //! range of a known split again to take over that split from a node that is lost or slow. Either
 //! way the node then has the images, and gets the lease.
 //!
@@ -15,11 +15,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::LeasedRead;
-use dlc_protocol::listing::{Cursor, CursorId, PAGE_SHARDS_MAX, ReadId};
 use dlc_protocol::results::Row;
-use dlc_protocol::splits::{ReadOrder, ReadReply, ShardRead};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::LeasedRead;
+use dlc_protocol::scheduler::splits::{ReadOrder, ReadReply, ShardRead};
+use dlc_protocol::source::listing::{Cursor, CursorId, PAGE_SHARDS_MAX, ReadId};
 use dlc_protocol::types::{NodeId, Term, Time};
 
 use super::new_splits::{NewSplit, NewSplits, keeps_order};

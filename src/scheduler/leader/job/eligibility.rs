@@ -6,7 +6,7 @@
 //! 2. It *can run* there unless the node is cut off from the source.
 //! 3. It *admits* the node unless the node's task is late, or the node holds too many rows.
 
-use dlc_protocol::listing::Access;
+use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::NodeId;
 
 use super::{ActiveJob, Phase};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::held::TASK_ROW_BYTES_MAX;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{InputRef, LeaseUpdate};
+use dlc_protocol::scheduler::held::TASK_ROW_BYTES_MAX;
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{InputRef, LeaseUpdate};
 use dlc_protocol::scheduler::{Canary, UpcomingJob};
 use dlc_protocol::types::{NodeId, Time};
 

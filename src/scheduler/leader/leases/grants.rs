@@ -9,7 +9,7 @@
 //! A free input is *leasable* once the leader knows its name and location. When no such input is
 //! left, a node gets *spare* inputs: leased inputs that their owner has not read yet.
 
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::types::NodeId;
 
 use super::{Lease, Leases};

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::input_set::InputSet;
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::types::{NodeId, Time};
 
 use super::{Lease, Leases};

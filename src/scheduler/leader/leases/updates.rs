@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::FRAME_MAX;
-use dlc_protocol::input_set::InputSet;
-use dlc_protocol::leases::{Input, InputRef, LeaseUpdate, LeaseVersion, LeasedRead};
+use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_protocol::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion, LeasedRead};
 use dlc_protocol::types::NodeId;
 
 use crate::Retransmitter;

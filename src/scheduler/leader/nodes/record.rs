@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::listing::Access;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::scheduler::{LoadFailure, TaskReport, WorkerReport, WorkerStatus};
+use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::{JobId, Time};
 
 use crate::leader::task::AssignedTask;

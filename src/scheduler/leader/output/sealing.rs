@@ -3,9 +3,9 @@
 
 use std::ops::Range;
 
-use dlc_protocol::held::{PART_BYTES, PART_ROWS};
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
 use dlc_protocol::results::{ResultSummary, Row};
+use dlc_protocol::scheduler::held::{PART_BYTES, PART_ROWS};
 
 use super::losses::Losses;
 use crate::leader::discovery::{Pages, pages_with_logged_rows};

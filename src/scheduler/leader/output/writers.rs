@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::held::StagingArea;
 use dlc_protocol::parts::{InspectionReply, PartsSpec, WriterActivity, WriterEvent, WriterStatus};
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::scheduler::held::StagingArea;
 use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
 
 use super::writer_search::{Candidate, Finding, Vacancy, WriterSearch};

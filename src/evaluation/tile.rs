@@ -19,7 +19,7 @@ use crate::detection::{DrawnBox, DrawnImage};
 use crate::metrics::Mistake;
 
 /// The style sheet of tiles. It applies inside an element of the class `tiles`.
-pub const STYLE: &str = include_str!("../web/tiles.css");
+pub const STYLE: &str = include_str!("web/tiles.css");
 
 /// Maximum number of labels below an image.
 const LABELS_MAX: usize = 5;

@@ -4,7 +4,7 @@
 
 use clap::{CommandFactory as _, Parser};
 use dlc_client::jobs::request::parse_dataset;
-use dlc_protocol::types::text::positive;
+use dlc_protocol::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::jobs::infer::{InferArguments, UsageError};

@@ -18,6 +18,7 @@
 //! | [`source`] | addresses, datasets, selections, listings and kept columns |
 //! | [`metrics`] | counters, rates, times and accuracy |
 //! | [`encoding`] | frames, stored values, and the bounded reader of untrusted JSON |
+//! | [`text`] | helpers for options and for error messages |
 //! | [`failpoints`] | injected bugs that validate the simulator's invariant checkers |
 //!
 //! Messages are encoded with bincode. Sockets and encryption are in the crate `dlc-transport`.
@@ -47,6 +48,7 @@ pub mod results;
 pub mod scheduler;
 pub mod sdfs;
 pub mod source;
+pub mod text;
 pub mod types;
 
 pub use self::encoding::frame::{

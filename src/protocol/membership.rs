@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::text::list;
+use crate::text::list;
 use crate::types::{ClusterId, Incarnation, Member, NodeId, ServerId, WallTime};
 
 /// Maximum datagram size in bytes. It fits the minimum IPv6 MTU of 1,280 without fragmentation.

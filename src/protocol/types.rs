@@ -5,7 +5,6 @@ mod ids;
 mod member;
 mod model_names;
 mod rng;
-pub(crate) mod text;
 mod time;
 
 pub(crate) use self::file::deserialize_file_size;

@@ -15,7 +15,7 @@ use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::{EXTRA_MODELS_MAX, JobSpec, SinkSpec};
 use dlc_protocol::model::precision::Precision;
 use dlc_protocol::parts::TableChange;
-use dlc_protocol::types::text::positive;
+use dlc_protocol::text::positive;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 

@@ -52,7 +52,7 @@ pub(crate) enum NodeFault {
     /// Listing failed at `cursor`. Later checks repeat that listing, because the input directory
     /// itself may look healthy while its attributes are cached.
     #[error("{cause}")]
-    Listing { cursor: Cursor, cause: RootError },
+    Listing { cursor: Box<Cursor>, cause: RootError },
     #[error("has not verified the directory yet")]
     Unverified,
     #[error("cannot read the uploaded list: {0}")]
@@ -253,7 +253,7 @@ impl JobSource {
             // the result matches the lost page.
             return Ok(Listing::new(self.open(source)?, cursor.clone())?.repeat_page(inputs.len())?);
         }
-        let failed = |cause| NodeFault::Listing { cursor: cursor.clone(), cause };
+        let failed = |cause| NodeFault::Listing { cursor: cursor.clone().into(), cause };
         let ahead = self.state.lock().ahead.take();
         let (listing, page) = match ahead.and_then(|ahead| ahead.finish(cursor)) {
             Some(listed) => listed,

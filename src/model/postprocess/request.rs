@@ -6,7 +6,7 @@ use dlc_image::Plan;
 use dlc_protocol::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::RESULT_BYTES_MAX;
-use dlc_protocol::types::text::positive;
+use dlc_protocol::text::positive;
 use schemars::JsonSchema;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};

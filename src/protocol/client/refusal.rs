@@ -7,7 +7,7 @@ use crate::scheduler::LoadFailure;
 use crate::source::address::is_in_bucket;
 use crate::source::datasets::DatasetRefusal;
 use crate::source::patterns::PatternError;
-use crate::types::text::list;
+use crate::text::list;
 use crate::types::{FileName, JobId, ModelName, NodeId, Version};
 
 /// Why a request was not executed. Nothing has changed, unless the variant says otherwise.

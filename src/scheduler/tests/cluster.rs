@@ -68,6 +68,7 @@ pub(super) struct TaskRecord {
     pub(super) idle_since: Option<Time>,
 }
 
+type StoredPage = (BlobId, Arc<[ListedFile]>);
 type Event = Box<dyn FnOnce(&mut Cluster)>;
 
 pub(super) struct Cluster {
@@ -97,7 +98,7 @@ pub(super) struct Cluster {
     /// The current leader, and the deposed leaders that still run. Those cannot commit anything.
     leaders: BTreeMap<NodeId, Scheduler>,
     /// The stored pages, by job and first input.
-    pages: BTreeMap<(JobId, u32), (BlobId, Arc<[ListedFile]>)>,
+    pages: BTreeMap<(JobId, u32), StoredPage>,
     file_count: u64,
     events: BTreeMap<(Time, u64), Event>,
     event_count: u64,

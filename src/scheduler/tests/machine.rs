@@ -131,6 +131,7 @@ impl Disk {
 }
 
 /// What a node does about a message.
+#[expect(clippy::large_enum_variant, reason = "most actions are replies")]
 pub(super) enum Action {
     Reply(SchedulerMessage),
     Began { task: Box<Task>, idle_since: Option<Time> },

@@ -6,7 +6,6 @@
 use std::error::Error;
 
 use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
-use dlc_protocol::source::listing::ListedFile;
 use serde_json::Value;
 
 use super::dataset::{Health, image, images};

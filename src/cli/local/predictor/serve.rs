@@ -23,7 +23,7 @@ use dlc_model::backend::Device;
 use dlc_predictor::{ImageFile, Predictor, decoder};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::source::listing::RelativePath;
-use dlc_protocol::types::text::positive;
+use dlc_protocol::text::positive;
 use dlc_source::{Root, SourceError, Store as _};
 use dlc_util::{compute_threads, parent, terminal};
 

@@ -204,7 +204,7 @@ impl JobSource {
         let access = self.examine(&listed)?;
         let fault = self.state.lock().fault.clone();
         if let Some(NodeFault::Listing { cursor, .. }) = &fault {
-            Listing::new(self.open(&listed)?, cursor.clone())?.next_page()?;
+            Listing::new(self.open(&listed)?, Cursor::clone(cursor))?.next_page()?;
         }
         // Keep a different fault that a concurrent listing has recorded in the meantime.
         self.state.lock().fault.take_if(|latest| Some(&*latest) == fault.as_ref());

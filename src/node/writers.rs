@@ -6,17 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::parts::{
-    InputState, LookupReply, LookupRequest, Opened, ReplacedRows, SourceColumns, WriterActivity,
-    WriterStatus,
+    LookupReply, LookupRequest, SourceColumns, WriterActivity, WriterStatus,
 };
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::{JobId, ServerId, Time};
-use dlc_scheduler::state::{Job, StoredInputs, Writing};
+use dlc_scheduler::state::{Job, Writing};
 use dlc_sink::{Completion, EarlierRows, Goal, PendingPart, WriterOrders, WriterReport};
-use rangemap::RangeSet;
 
 use crate::context::Context;
 use crate::io::Output;
@@ -26,9 +24,6 @@ use crate::io::Output;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// A writer that has not reported for this long counts as stuck in a storage operation.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// Maximum number of ranges of earlier rows that a job over SDFS files may keep or replace. The
-/// ranges must fit into one log entry.
-const CLAIMED_RANGES_MAX: usize = 500_000;
 
 /// This node's writers, by their jobs.
 #[derive(Default)]
@@ -104,38 +99,16 @@ impl Writers {
     pub(crate) fn handle_report(&mut self, ctx: &Context, report: WriterReport) {
         let WriterReport { job, mut status, earlier } = report;
         let Some(record) = self.records.get_mut(&job) else { return };
-        // A stopped writer may still report. And a writer does not know of the refusal below, so
-        // its next report would undo that.
-        let is_refused = matches!(record.status.activity, WriterActivity::Refused(_));
-        if record.orders.generation != status.generation || is_refused {
+        // A stopped writer may still report.
+        if record.orders.generation != status.generation {
             return;
         }
         record.reported_at = ctx.now;
         // `first_epoch` is `None` until the log has recorded that the table is open.
         let is_awaited = record.orders.first_epoch.is_none();
-        let opened = if is_awaited { status.opened.take() } else { None };
         // Only one report carries `earlier`, the index of the table's existing rows. So the
-        // `opened` that was computed from that report takes precedence over later ones.
-        status.opened = record.status.opened.clone().or_else(|| {
-            let mut opened = opened?;
-            // SDFS files are not listed, so no lookup follows. They are all looked up here.
-            if let Some((list, earlier)) =
-                ctx.state.jobs.job(job)?.inputs.stored().zip(earlier.as_ref())
-            {
-                judge_files(job, list, earlier, &mut opened);
-            }
-            Some(opened)
-        });
-        if let Some(opened) = &status.opened
-            && opened.claimed.len() + opened.replaced.len() > CLAIMED_RANGES_MAX
-        {
-            status.opened = None;
-            status.activity = WriterActivity::Refused(format!(
-                "the uploaded dataset lacks or changes too many of the files in {}: choose another directory \
-                 for --out",
-                record.orders.parts.root
-            ));
-        }
+        // `opened` of that report takes precedence over later ones.
+        status.opened = record.status.opened.clone().or(status.opened.filter(|_| is_awaited));
         record.earlier = earlier.or(record.earlier.take());
         self.has_changed |= status != record.status;
         record.status = status;
@@ -186,8 +159,7 @@ impl WriterRecord {
             );
             self.status.activity = WriterActivity::Stalled { reason, is_throttled: false };
         }
-        // The log has recorded `opened` by now. Its per-file bitmaps can be large, so stop sending
-        // it with every status.
+        // The log has recorded `opened` by now, so stop sending it with every status.
         if is_open && self.status.opened.is_some() {
             self.status.opened = None;
             return true;
@@ -198,14 +170,15 @@ impl WriterRecord {
     /// Answers a lookup, once this node has applied the log entries of all preceding pages.
     fn answer(&mut self, ctx: &mut Context) {
         let job = self.orders.job;
-        let listing = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing());
-        let Some((listing, earlier)) = listing.zip(self.earlier.as_ref()) else { return };
+        let Some(inputs) = ctx.state.jobs.job(job).map(|job| &job.inputs) else { return };
+        let Some(earlier) = &self.earlier else { return };
         // The answer depends on which earlier rows the preceding pages have matched. So a request
         // waits while this node's log is behind, and is dropped if its page is committed already.
-        let due = self.lookup.take_if(|(_, request)| request.page_number <= listing.page_count);
+        let page_count = inputs.listing().map_or(0, |listing| listing.page_count);
+        let due = self.lookup.take_if(|(_, request)| request.page_number <= page_count);
         let Some((to, request)) = due else { return };
-        if request.page_number == listing.page_count {
-            let verdicts = earlier.lookup(&request.inputs, &listing.claimed);
+        if request.page_number == page_count {
+            let verdicts = earlier.lookup(&request.inputs, inputs.claimed());
             let reply = LookupReply { job, request: request.digest(), verdicts };
             ctx.send(to, PeerMessage::Scheduler(SchedulerMessage::LookupReply(reply)));
         }
@@ -230,7 +203,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     } else {
         Goal::Complete(Completion {
             rows: job.row_count,
-            claimed: job.inputs.claimed(),
+            claimed: job.inputs.claimed().clone(),
             unchanged: writing.unchanged,
             skipped: job.skipped().total(),
         })
@@ -268,47 +241,4 @@ fn pending_parts(ctx: &Context, job: &Job, writing: &Writing) -> Vec<PendingPart
     }
     pending.sort_by_key(|part| part.sequence);
     pending
-}
-
-/// Records that the new row of `input` replaces the earlier row whose row id is `serial`.
-fn add_replaced(replaced: &mut Vec<ReplacedRows>, input: u32, serial: u64) {
-    if let Some(last) = replaced.last_mut()
-        && last.inputs.end == input
-        && last.first_serial + last.inputs.len() as u64 == serial
-    {
-        last.inputs.end += 1;
-        return;
-    }
-    replaced.push(ReplacedRows { inputs: input..input + 1, first_serial: serial });
-}
-
-/// Looks up each SDFS file of `job` among the `earlier` rows, and records in `opened` which files
-/// are unchanged, which keep their result but get a new true label, and which replace an earlier
-/// row.
-fn judge_files(job: JobId, list: &StoredInputs, earlier: &EarlierRows, opened: &mut Opened) {
-    let mut unchanged = vec![0; list.files.len().div_ceil(8)];
-    let mut retained = unchanged.clone();
-    let mut claimed = RangeSet::new();
-    // The job leaves out the unchanged files, and numbers the others anew.
-    let mut input = 0;
-    for index in 0..list.files.len() {
-        let verdict = earlier.lookup_file(list.identity(index), list.key(index));
-        unchanged[index / 8] |= u8::from(verdict.state == InputState::Unchanged) << (index % 8);
-        retained[index / 8] |= u8::from(verdict.state == InputState::Retained) << (index % 8);
-        if let Some(reason) = verdict.state.reason_to_repeat() {
-            log::debug!("job {job} computes {} again: {reason}", list.key(index));
-        }
-        if verdict.state != InputState::Unchanged {
-            if !verdict.claimed.is_empty() {
-                add_replaced(&mut opened.replaced, input, verdict.claimed.start);
-            }
-            input += 1;
-        }
-        if !verdict.claimed.is_empty() {
-            claimed.insert(verdict.claimed);
-        }
-    }
-    opened.unchanged_files = unchanged.into();
-    opened.retained_files = retained;
-    opened.claimed = claimed.into_iter().collect();
 }

@@ -103,7 +103,8 @@ impl fmt::Display for RunId {
     }
 }
 
-/// What a writer has found in a destination that it has accepted.
+/// What a writer has found in a destination that it has accepted. The leader adds the fields about
+/// SDFS files, which it looks up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
     /// The epoch of the run's first table lease. The files of earlier runs have lower epochs.
@@ -351,8 +352,11 @@ pub enum WriterActivity {
 pub struct LookupRequest {
     /// The job whose writer is asked.
     pub job: JobId,
+    /// The run's [first epoch](Opened::first_epoch), which defines the earlier rows. It is part of
+    /// the digest, so that a late reply about another state of the table is ignored.
+    pub first_epoch: u32,
     /// The number of pages that the job has listed before. The reply depends on the rows that are
-    /// already matched with the inputs of those pages.
+    /// already matched with the inputs of those pages. SDFS files are not listed, so they have 0.
     pub page_number: u64,
     /// The inputs of the page, and then its shards.
     pub inputs: Vec<NamedIdentity>,

@@ -133,10 +133,10 @@ impl Inputs {
 
     /// Returns the serials (row ids in the table) of earlier runs' rows whose inputs the dataset
     /// still has.
-    pub fn claimed(&self) -> RangeSet<u64> {
+    pub fn claimed(&self) -> &RangeSet<u64> {
         match self {
-            Inputs::Stored(list) => list.claimed.clone(),
-            Inputs::Listed(listing) => listing.claimed.clone(),
+            Inputs::Stored(list) => &list.claimed,
+            Inputs::Listed(listing) => &listing.claimed,
         }
     }
 

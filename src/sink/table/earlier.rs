@@ -156,7 +156,7 @@ impl EarlierRows {
 
     /// Compares an image file with its earlier row. `name` is its path below the dataset's root. A
     /// dataset has each file only once, so no other input competes for the row.
-    pub fn lookup_file(&self, file: Identity, name: &str) -> Verdict {
+    fn lookup_file(&self, file: Identity, name: &str) -> Verdict {
         if let Some(row) = self.file_row(&Alias { key: file.key, root: self.roots.current }) {
             return compare(&file, row);
         }

@@ -8,10 +8,10 @@ use std::slice::Iter;
 use std::time::Duration;
 
 use dlc_protocol::parts::{
-    Identity, IdentityKind, InputState, LookupReply, LookupRequest, Verdict,
+    Identity, IdentityKind, InputState, LookupReply, LookupRequest, NamedIdentity, Verdict,
 };
 use dlc_protocol::source::address::redact;
-use dlc_protocol::source::listing::{CursorId, ListedFile, ListedPage, scale};
+use dlc_protocol::source::listing::{ListedFile, ListedPage, scale};
 use dlc_protocol::types::{Digest, JobId};
 use rangemap::RangeSet;
 
@@ -25,7 +25,6 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The question to the writer which inputs of the next page have rows from an earlier run.
 #[derive(Clone, Debug)]
 pub(super) struct Lookup {
-    cursor: CursorId,
     request: LookupRequest,
     digest: Digest,
     retransmitter: Retransmitter,
@@ -33,23 +32,17 @@ pub(super) struct Lookup {
 }
 
 impl Lookup {
-    pub(super) fn new(job: JobId, page_number: u64, cursor: CursorId, page: &ListedPage) -> Lookup {
-        let files = page.files.iter().filter_map(ListedFile::named_identity);
-        let inputs = files.chain(page.shard_identities.iter().cloned()).collect();
-        let request = LookupRequest { job, page_number, inputs };
+    pub(super) fn new(request: LookupRequest) -> Lookup {
         let retransmitter = Retransmitter::default();
-        Lookup { cursor, digest: request.digest(), request, retransmitter, verdicts: None }
+        Lookup { digest: request.digest(), request, retransmitter, verdicts: None }
     }
 
-    /// Returns the root or the shard from which the page was listed.
-    pub(super) fn cursor(&self) -> CursorId {
-        self.cursor
+    pub(super) fn page_number(&self) -> u64 {
+        self.request.page_number
     }
 
-    /// Returns the verdicts about the page with this number. Until they have arrived, this asks the
-    /// writer whenever that is due.
-    pub(super) fn poll(&mut self, ctx: &mut Context, page_number: u64) -> Option<Vec<Verdict>> {
-        assert_eq!(self.request.page_number, page_number, "another page has overtaken the lookup");
+    /// Returns the verdicts. Until they have arrived, this asks the writer whenever that is due.
+    pub(super) fn poll(&mut self, ctx: &mut Context) -> Option<Vec<Verdict>> {
         if self.verdicts.is_none()
             && ctx.outbox.must_send(ctx.now, &mut self.retransmitter, RESEND_INTERVAL)
         {
@@ -59,13 +52,19 @@ impl Lookup {
         self.verdicts.take()
     }
 
-    pub(super) fn handle_reply(&mut self, reply: LookupReply) {
+    pub(super) fn handle_reply(&mut self, reply: &LookupReply) {
         // Verdicts are matched to inputs by position, so a late reply about another page would
         // leave out the wrong inputs.
         if reply.request == self.digest && reply.verdicts.len() == self.request.inputs.len() {
-            self.verdicts = Some(reply.verdicts);
+            self.verdicts = Some(reply.verdicts.clone());
         }
     }
+}
+
+/// Returns what must be looked up for `page`: its inputs, and then its shards.
+pub(super) fn identities(page: &ListedPage) -> Vec<NamedIdentity> {
+    let files = page.files.iter().filter_map(ListedFile::named_identity);
+    files.chain(page.shard_identities.iter().cloned()).collect()
 }
 
 /// Removes the unchanged inputs and shards from `page`, and records their earlier rows in the

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::parts::LookupReply;
+use dlc_protocol::parts::{LookupReply, LookupRequest};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::scheduler::splits::{LoggedSplit, RangeSummary, ReadReply, SplitContent};
 use dlc_protocol::source::kept;
@@ -16,7 +16,7 @@ use dlc_protocol::source::listing::{
 };
 use dlc_protocol::types::{JobId, NodeId, Time};
 
-use super::lookup::{Lookup, apply_verdicts};
+use super::lookup::{Lookup, apply_verdicts, identities};
 use crate::Retransmitter;
 use crate::leader::context::Context;
 use crate::leader::job_file::{JobFile, JobFileContent};
@@ -94,7 +94,8 @@ impl NewSplit {
 pub(super) struct NewSplits {
     /// The root and each shard have at most one, because their next split begins where it ends.
     splits: BTreeMap<CursorId, NewSplit>,
-    lookup: Option<Lookup>,
+    /// The lookup under way, and the root or the shard whose page it is about.
+    lookup: Option<(CursorId, Lookup)>,
     /// When the next page may be stored in SDFS.
     storing: Retransmitter,
 }
@@ -133,8 +134,8 @@ impl NewSplits {
         self.lookup.is_some()
     }
 
-    pub(super) fn handle_lookup_reply(&mut self, reply: LookupReply) {
-        if let Some(lookup) = &mut self.lookup {
+    pub(super) fn handle_lookup_reply(&mut self, reply: &LookupReply) {
+        if let Some((_, lookup)) = &mut self.lookup {
             lookup.handle_reply(reply);
         }
     }
@@ -208,7 +209,7 @@ impl NewSplits {
                 true
             });
         }
-        self.lookup.take_if(|lookup| !self.splits.contains_key(&lookup.cursor()));
+        self.lookup.take_if(|(id, _)| !self.splits.contains_key(id));
     }
 
     /// Returns the cursors whose splits are next in shard order.
@@ -247,14 +248,20 @@ impl NewSplits {
         // A pending lookup must be applied to its own page. Otherwise the oldest read goes first.
         let pages = ids.iter().copied().filter(|id| self.splits[id].is_page());
         let oldest = pages.min_by_key(|id| self.splits[id].read);
-        let id = self.lookup.as_ref().map(Lookup::cursor).or(oldest)?;
+        let id = self.lookup.as_ref().map(|(id, _)| *id).or(oldest)?;
         let split = self.splits.get_mut(&id).expect("a lookup ends with its split");
         let number = listing.page_count;
         if listing.source.selection.is_repeated() {
             let writing = job.writing.as_ref()?;
-            let lookup =
-                self.lookup.get_or_insert_with(|| Lookup::new(job.id, number, id, &split.page));
-            let verdicts = lookup.poll(ctx, number)?;
+            let first_epoch = writing.first_epoch?;
+            let (_, lookup) = self.lookup.get_or_insert_with(|| {
+                let inputs = identities(&split.page);
+                let request =
+                    LookupRequest { job: job.id, first_epoch, page_number: number, inputs };
+                (id, Lookup::new(request))
+            });
+            assert_eq!(lookup.page_number(), number, "another page has overtaken the lookup");
+            let verdicts = lookup.poll(ctx)?;
             self.lookup = None;
             apply_verdicts(job.id, writing.root_index, &verdicts, &mut split.page);
         }

@@ -28,7 +28,7 @@ BENCHMARKS := bench-pytorch bench-peers bench-scale bench-membership bench-sdfs 
 export DLC_BIN = $(abspath $(BIN))
 
 .PHONY: help demo run-introducer run-node build dist wheel bundle image prerequisites deps libtorch gpu-libraries data data-flowers samples models graphs \
-	test test-inputs cluster-test python-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
+	test extended-test test-inputs cluster-test python-test rerun-test reader-test model-test engine-test examples gpu-test arm-test chaos platform-test sim sim-failpoints fuzz docs lint train-lenet train-resnet50 \
 	bench bench-report $(BENCHMARKS)
 
 # A line that begins with `##@` is a heading, and `##` after a target describes that target.
@@ -117,6 +117,9 @@ test-inputs: build data models
 	@missing=$$(bin/scripts/missing-packages.sh); test -z "$$missing" || echo "some tests will be skipped; to run them: apt-get install $$missing" >&2
 	@test -z "$(LAVAPIPE)" || { $(FETCH) webgpu; }
 
+extended-test: ## is short for `make test TIER=nightly`
+	@$(MAKE) --no-print-directory test TIER=nightly
+
 # The suite has slow tests, which need the archive.
 cluster-test: TIER := ci
 cluster-test: test-inputs ## runs the tests on real processes: start, join, put, get, infer, kill, restart
@@ -124,6 +127,12 @@ cluster-test: test-inputs ## runs the tests on real processes: start, join, put,
 
 python-test: build data models ## installs the wheel for this machine, and runs pytest against it; ARGS=, MINUTES= (property tests draw new cases for that long)
 	@$(if $(MINUTES),PROPERTY_MINUTES=$(MINUTES) PYTEST_ADDOPTS=--capture=no) tests/python/run.sh $(ARGS)
+
+rerun-test: ## changes datasets at random between runs of `infer --out DIR/`, and checks each table; MINUTES=30
+	@$(MAKE) --no-print-directory python-test MINUTES=$(or $(MINUTES),30) ARGS=tests/python/test_repeated_runs.py
+
+reader-test: ## writes random datasets with pyarrow, Polars, csv and tarfile, and checks what `infer` reads; MINUTES=30
+	@$(MAKE) --no-print-directory python-test MINUTES=$(or $(MINUTES),30) ARGS=tests/python/readers
 
 # The test reads its settings from the environment: see tests/sim/main.rs.
 sim: ## runs the deterministic simulator with one seed, SEED=n, or with many, SEEDS=n (each twice, ONCE=1 once)

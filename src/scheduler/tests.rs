@@ -28,7 +28,7 @@ fn prediction(label: &str) -> Outcome {
     row(format!("{label} 0.25"))
 }
 
-fn one_job(count: u32, batch: u32) -> Jobs {
+pub(crate) fn one_job(count: u32, batch: u32) -> Jobs {
     let mut jobs = Jobs::default();
     jobs.publish(model("lenet"));
     start(&mut jobs, JobSpec { batch_size: Some(batch), ..spec("lenet") }, inputs(count).into());

@@ -499,3 +499,6 @@ impl Leases {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

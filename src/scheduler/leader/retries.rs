@@ -210,3 +210,6 @@ impl Retry {
         have_all_tried && !self.awaits_starting_node(*now, readers)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -144,3 +144,6 @@ fn add_replaced(replaced: &mut Vec<ReplacedRows>, input: u32, claimed: Range<u64
     }
     replaced.push(ReplacedRows { inputs: input..input + 1, first_serial: claimed.start });
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,41 @@
+use dlc_protocol::types::JobId;
+use test_fixtures::node;
+
+use super::*;
+use crate::leader::blame::Evidence;
+use crate::leader::discovery::Pages;
+use crate::tests::one_job;
+
+fn readers() -> Readers {
+    Readers::new(vec![node("a"), node("b")], 0, BTreeSet::new())
+}
+
+/// Reports that input 0 has failed on the node `name`. Returns whether it gets an error row.
+fn fail(retries: &mut Retries, name: &str, outcome: &Outcome) -> bool {
+    let jobs = one_job(1, 1);
+    let job = jobs.job(JobId(0)).unwrap();
+    let (node, readers) = (&node(name), &readers());
+    let attempt = Attempt { now: Time(0), job, node, evidence: Evidence::SourceWorks, readers };
+    let input = Arc::new(Pages::default().input(job, 0));
+    retries.handle_failure(&attempt, &SourceHealth::default(), &input, outcome)
+}
+
+#[test]
+fn an_undecodable_input_gets_its_error_row_on_a_second_node() {
+    let mut retries = Retries::default();
+    let outcome = Outcome::Undecodable("the image is truncated".into());
+
+    assert!(!fail(&mut retries, "a", &outcome));
+    let due = retries.due(Time(0), &readers(), &(0..1).into());
+    assert_eq!(Vec::from_iter(due.into_keys()), [node("b")]);
+    assert!(fail(&mut retries, "b", &outcome));
+}
+
+#[test]
+fn a_postponed_input_never_gets_an_error_row() {
+    let mut retries = Retries::default();
+    let outcome = Outcome::Postponed("the node is still reading".into());
+    for name in ["a", "b"].repeat(10) {
+        assert!(!fail(&mut retries, name, &outcome));
+    }
+}

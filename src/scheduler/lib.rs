@@ -16,14 +16,18 @@
 //!
 //! # Invariants
 //!
+//! The numbers are those of `bin/docs/reference/guarantees.md`.
+//!
 //! [`Scheduler::check_invariants`] and the tests assert these:
 //!
 //! - **One task per node (guarantee P8).** The scheduler tracks at most one task per node. An
 //!   assignment consumes the token from the node's last report, and a worker accepts it only while
 //!   idle. A node whose task is late stays busy until that task ends.
 //! - **One row per input (guarantee P7).** Until its row is committed, an input is free, leased to
-//!   one node, set aside for a retry, or finished (computed, but not yet in the log). Only the
-//!   first committed row of an input counts.
+//!   one node, set aside for a retry, or finished (computed, but not yet in the log). The leader
+//!   accepts the first row that is reported. If two leaders have each accepted a row, the log keeps
+//!   the first. A row that is lost before it is final is dropped from the log,
+//!   and its input is free again.
 //! - **Fairness (guarantee P9).** The virtual times of competing jobs differ by at most the bound
 //!   in [`fairness`](leader::fairness).
 

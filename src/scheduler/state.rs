@@ -274,7 +274,7 @@ impl Jobs {
     /// Otherwise the time in which a job had the cluster to itself would make a fair schedule look
     /// unfair for 10 s.
     fn restart_rate_windows(&mut self, start: Duration) {
-        for job in self.jobs.values_mut().filter(|job| !job.is_final()) {
+        for job in self.jobs.values_mut().filter(|job| !job.is_done_computing()) {
             job.restart_rate_window(start);
         }
     }
@@ -294,7 +294,7 @@ impl Jobs {
             record.status(false) == JobStatus::Cancelled && control == JobControl::Cancel;
         // A job may wait for its workers or its destination even when it has all its rows.
         let is_storing = record.is_writing() || !record.held.is_empty();
-        let has_ended = record.cancelled || record.is_final() && !is_storing;
+        let has_ended = record.cancelled || record.is_done_computing() && !is_storing;
         if has_ended && !is_repeated_cancel {
             return Err(Refusal::JobEnded(job));
         }

@@ -108,8 +108,8 @@ impl ActiveJobs {
     }
 
     /// Ends all leases of `node`, which has crashed or hangs.
-    pub(crate) fn handle_crash(&mut self, node: &NodeId) {
-        self.running_mut().for_each(|active| active.handle_crash(node));
+    pub(crate) fn handle_crash_or_hang(&mut self, node: &NodeId) {
+        self.running_mut().for_each(|active| active.handle_crash_or_hang(node));
     }
 
     /// Returns how much a task of `node` changes in the jobs `affected`. A routine change is not

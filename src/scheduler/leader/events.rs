@@ -61,7 +61,7 @@ impl Scheduler {
         self.handle_applied(state);
         for node in self.nodes.set_members(staying) {
             if has_failed(&node) {
-                self.jobs.handle_crash(&node);
+                self.jobs.handle_crash_or_hang(&node);
             }
             self.jobs.running_mut().for_each(|active| active.remove_node(&node));
         }
@@ -80,7 +80,7 @@ impl Scheduler {
             // result may still be the first to arrive.
             self.nodes.record_mut(node).task_mut().expect("the node has a task").mark_late();
             // An input may have hung the decoder, and would hang the next node too.
-            self.jobs.handle_crash(node);
+            self.jobs.handle_crash_or_hang(node);
         }
         let mut has_fired = self.outbox.expire_timer(now) || !late_nodes.is_empty();
         for node in self.nodes.records_mut() {
@@ -155,7 +155,7 @@ impl Scheduler {
         let has_restarted = record.update_status(status);
         // A node can crash and return before the failure detector notices.
         if has_restarted {
-            self.jobs.handle_crash(node);
+            self.jobs.handle_crash_or_hang(node);
         }
         let Some(running) = running else {
             let active = record.task().and_then(|task| self.jobs.get_running(task.job()));

@@ -6,6 +6,8 @@
 //! a slower model gets more of the nodes' time. A job enters at the smallest virtual time, so it
 //! neither catches up on the time before nor waits for the others.
 //!
+//! The exception is an image whose tiles outlast a task: see [`dispatch`](super::dispatch).
+//!
 //! # The fairness bound
 //!
 //! For any two [competing](Standing::Competing) jobs `j` and `k`:
@@ -15,7 +17,7 @@
 //! - `credit(k)` counts the queries of `k` that were dispatched, failed and were requeued, and that
 //!   later dispatches have not made up for.
 //! - `surplus(j)` counts the queries of `j` that finished without a dispatch since its last
-//!   dispatch. They are late results from nodes that were declared dead, and failed reads.
+//!   dispatch. They are the results of tasks that had lost their leases, and failed reads.
 //!
 //! Without failures both are zero, and the virtual times differ by at most one batch.
 //!

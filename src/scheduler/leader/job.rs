@@ -229,7 +229,7 @@ impl ActiveJob {
     }
 
     /// Ends the lease of `node`, which one of its inputs may have crashed or hung.
-    pub(crate) fn handle_crash(&mut self, node: &NodeId) {
+    pub(crate) fn handle_crash_or_hang(&mut self, node: &NodeId) {
         self.suspects.add(&self.leases.touched_by(node));
         self.leases.revoke_all(node);
     }

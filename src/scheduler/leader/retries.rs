@@ -81,8 +81,8 @@ impl Retries {
         }
     }
 
-    /// Records that `input` has failed with this `outcome`. Returns whether the failure is final,
-    /// so that the input gets an error row.
+    /// Records that `input` has failed with this `outcome`. Returns whether the input gets an
+    /// error row, instead of another attempt.
     pub(crate) fn handle_failure(
         &mut self,
         attempt: &Attempt,

@@ -136,15 +136,15 @@ impl Job {
     }
 
     /// Returns whether the job accepts no more rows, because every input has a row or the job was
-    /// cancelled.
-    pub fn is_final(&self) -> bool {
+    /// cancelled. If the log drops rows, the job computes again.
+    pub fn is_done_computing(&self) -> bool {
         self.cancelled || self.row_count == self.total && !self.is_listing()
     }
 
     /// Returns whether the job accepts no more rows, has stored all its rows, and has closed any
     /// table.
     pub fn may_end(&self) -> bool {
-        self.is_final() && !self.has_unsealed_rows() && !self.is_writing()
+        self.is_done_computing() && !self.has_unsealed_rows() && !self.is_writing()
     }
 
     /// Returns whether some rows are logged or held, and not sealed yet.
@@ -207,7 +207,7 @@ impl Job {
     /// Returns the job's run time up to `uptime`, or up to its last row if the job accepts no more
     /// rows.
     pub(crate) fn run_time(&self, uptime: Duration) -> Duration {
-        let until = if self.is_final() { self.last_row_uptime } else { uptime };
+        let until = if self.is_done_computing() { self.last_row_uptime } else { uptime };
         until.saturating_sub(self.submitted_uptime)
     }
 
@@ -266,7 +266,11 @@ impl Job {
             rate_10s: self.recent_rate(uptime),
             rate_total: self.row_count as f64 * 1_000.0 / run_time as f64,
             seconds: run_time as f64 / 1_000.0,
-            assigned_nodes: if self.is_final() { Vec::new() } else { Vec::from_iter(assigned) },
+            assigned_nodes: if self.is_done_computing() {
+                Vec::new()
+            } else {
+                Vec::from_iter(assigned)
+            },
         }
     }
 
@@ -282,7 +286,7 @@ impl Job {
         // The bucket that contains the start may also have rows from the time when this job ran
         // alone, and much faster. A job that has ended keeps that bucket, or a very short job would
         // show a rate of zero.
-        if !self.is_final() {
+        if !self.is_done_computing() {
             start = start.next_multiple_of(SlidingWindowRate::BUCKET_MS);
         }
         self.throughput.rate(start, uptime.as_millis() as u64)

@@ -98,7 +98,7 @@ impl Job {
 
     /// Returns whether every input has a row, and the job's writer has put all rows into the table.
     pub fn has_written_all_rows(&self) -> bool {
-        self.is_final() && !self.has_unsealed_rows() && self.parts.is_empty()
+        self.is_done_computing() && !self.has_unsealed_rows() && self.parts.is_empty()
     }
 
     pub(crate) fn parts_progress(&self) -> Option<PartsProgress> {

@@ -177,7 +177,7 @@ impl Cluster {
 
     /// Returns whether all rows of all jobs are stored.
     pub(super) fn is_done(&self) -> bool {
-        self.jobs.unfinished().all(|job| job.is_final() && !job.has_unsealed_rows())
+        self.jobs.unfinished().all(|job| job.is_done_computing() && !job.has_unsealed_rows())
     }
 
     /// Starts or restarts a node, which at once has the models and knows the leader.

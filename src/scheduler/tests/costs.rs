@@ -78,7 +78,7 @@ fn two_hundred_workers_finish_a_million_splits_and_the_state_does_not_grow() {
             largest_states[tenth] =
                 dlc_protocol::frame_size(&cluster.jobs).max(largest_states[tenth]);
         }
-        cluster.job(JOB).is_final()
+        cluster.job(JOB).is_done_computing()
     });
     finish(&mut cluster);
     // The interval between two parts reaches its limit within the first half.

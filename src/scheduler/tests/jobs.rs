@@ -76,7 +76,7 @@ fn first_applied_row_of_an_input_wins() {
     assert_eq!(finish(&mut jobs, &again, 3_000), 0);
     assert_eq!(finish(&mut jobs, &finished(7, second, vec![(0, prediction("a"))]), 0), 0);
     assert_eq!(outcomes(&jobs), [prediction("a"), prediction("b"), prediction("d")]);
-    assert!(jobs.job(JobId(0)).unwrap().is_final());
+    assert!(jobs.job(JobId(0)).unwrap().is_done_computing());
     assert_eq!(stats(&jobs, 9_000).count, 3);
 }
 

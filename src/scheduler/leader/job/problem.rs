@@ -60,7 +60,7 @@ impl ActiveJob {
 
     /// Says which load of a model holds the job up, if any.
     pub(crate) fn explain_loading(&self, now: Time, job: &Job, nodes: &Nodes) -> Option<String> {
-        if job.paused || job.is_final() {
+        if job.paused || job.is_done_computing() {
             return None;
         }
         if let Some(cause) = self.explain_model(job, nodes) {
@@ -123,7 +123,7 @@ impl ActiveJob {
         let may_read = nodes
             .iter()
             .any(|(name, node)| self.may_have_access(node) && !self.source.is_cut_off(name));
-        if job.is_final() || may_read {
+        if job.is_done_computing() || may_read {
             return None;
         }
         Some(self.source.explain_outage(job, nodes))
@@ -134,7 +134,7 @@ impl ActiveJob {
         let is_loaded = nodes.records().any(|node| {
             node.has_loaded(self.model()) && node.access(job.id) != Some(&Access::NotShared)
         });
-        if job.is_final() || is_loaded {
+        if job.is_done_computing() || is_loaded {
             return None;
         }
         let model = &job.model.name;

@@ -106,7 +106,7 @@ impl Losses {
             "its list of inputs is lost with all its replicas, and listing the source again did \
              not give the same files: submit the job again"
                 .into()
-        } else if is_stalled && !job.is_final() && self.has_lost_model(now, job) {
+        } else if is_stalled && !job.is_done_computing() && self.has_lost_model(now, job) {
             let model = &job.model.name;
             format!(
                 "model `{model}`, its labels or the uploaded list are lost with all their replicas: \

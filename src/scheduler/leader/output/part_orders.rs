@@ -70,7 +70,7 @@ impl PartOrders {
             if let Some(problem) = &orders.problem {
                 return Some(problem.clone());
             }
-            if job.is_final() || is_overfull(&job.held[node]) {
+            if job.is_done_computing() || is_overfull(&job.held[node]) {
                 return Some(format!(
                     "{node} is still writing its rows: check its disk, mount or link"
                 ));
@@ -226,7 +226,7 @@ fn must_write_early(ctx: &Context, held: &HeldRows, node: &WorkerRecord) -> bool
     if !nodes.knows_all_shares(now) {
         return false;
     }
-    if job.is_final() || is_full(held.count(), held.bytes) {
+    if job.is_done_computing() || is_full(held.count(), held.bytes) {
         return true;
     }
     // The node has probably restarted. Its reply to an order says which rows are lost.

@@ -420,12 +420,12 @@ pub(crate) fn explain_slow_writer(job: &Job, nodes: &Nodes, awaits_lookup: bool)
     let root = &view.parts.root;
     // A large table takes long to open or to rewrite, which is no sign of a fault.
     if let Some(left @ 2..) = view.status.map(|status| status.parts_left) {
-        let work = if job.is_final() { "updating" } else { "reading" };
+        let work = if job.is_done_computing() { "updating" } else { "reading" };
         return Some(format!("{writer} is {work} {root}, and has up to {left} parts left"));
     }
     let work = if job.awaits_destination() || awaits_lookup {
         "reading the earlier parts in"
-    } else if job.is_final() || job.is_ahead_of_writer() {
+    } else if job.is_done_computing() || job.is_ahead_of_writer() {
         "writing to"
     } else {
         return None;

@@ -136,8 +136,9 @@ impl Grants<'_> {
 
     fn spare_of(&self, lease: &Lease) -> InputSet {
         let unread = if self.kind.is_read_ahead() { &lease.spare } else { &lease.ready };
-        // An input that has failed stays on the node that was chosen for its retry.
-        unread.without(&self.leases.failed).common(self.described)
+        // An input that has failed stays on the node that was chosen for its retry. The input of a
+        // straggler stays on the fastest idle node, which has stolen it.
+        unread.without(&self.leases.failed).without(&self.leases.duplicated).common(self.described)
     }
 }
 

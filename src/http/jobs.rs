@@ -237,7 +237,7 @@ fn check_field(name: &str, value: &Value) -> Result<(), JobsError> {
     let Err(cause) = JobRequest::deserialize(request) else { return Ok(()) };
     let name = name.to_string();
     // The code of an error is stable, and these two ranges have a different code than the others.
-    if value.is_number() && ["top", "threshold"].contains(&name.as_str()) {
+    if (name == "top" && value == 0) || (name == "threshold" && value.is_number()) {
         return Err(JobsError::OutOfRange { name, cause });
     }
     Err(JobsError::InvalidField { name, cause })
@@ -411,6 +411,7 @@ mod tests {
             (json!({ "normalize": 1 }), "normalize", "invalid_json"),
             (json!({ "batch_size": 0 }), "batch_size", "invalid_json"),
             (json!({ "top": "many" }), "top", "invalid_json"),
+            (json!({ "top": -1 }), "top", "invalid_json"),
             (json!({ "append": true }), "out", "invalid_json"),
             (json!({ "top": 0 }), "top", "invalid_parameter"),
             (json!({ "threshold": 50 }), "threshold", "invalid_parameter"),

@@ -286,6 +286,8 @@ impl LogDeduplicator {
 pub fn init_logging(level: &str) {
     let settings = env_logger::Env::default().default_filter_or(level);
     let mut builder = env_logger::Builder::from_env(settings);
+    // A `RUST_LOG` that names some crates would otherwise hide this target.
+    builder.filter_module(FOR_USER, log::LevelFilter::Warn);
     let has_journal = is_journal();
     let is_terminal = std::io::stderr().is_terminal();
     let recent = Mutex::new(LogDeduplicator::default());

@@ -12,6 +12,7 @@ use dlc_protocol::source::address::redact;
 use super::captions::place_captions;
 use super::{Content, Tile};
 use crate::detection::{BoxKind, DrawnBox, DrawnImage, Rectangle};
+use crate::metrics::percent;
 
 /// Gives each class a color of its own, which the class has in all tiles of a page.
 #[derive(Default)]
@@ -57,7 +58,7 @@ impl Line {
     }
 
     pub(super) fn of_area(Area { label, fraction, color }: Area) -> Line {
-        Line { color: Some(color), name: label, value: whole_percent(fraction) }
+        Line { color: Some(color), name: label, value: percent(f64::from(fraction)) }
     }
 }
 
@@ -97,7 +98,7 @@ impl Figure {
             Content::Error(error) => figure.error = Some(error.clone()),
             Content::Labels { ranking, truth } => {
                 for (label, confidence) in ranking {
-                    figure.lines.push(Line::new(label, whole_percent(*confidence)));
+                    figure.lines.push(Line::new(label, percent(f64::from(*confidence))));
                 }
                 if let Some((best, _)) = ranking.first() {
                     figure.correction = truth.clone().filter(|truth| truth != best);

@@ -20,6 +20,8 @@ use dlc_util::{atomic_file, terminal};
 
 /// The hidden flag with which a node continues its `join` after restarting under a new name.
 const RESUME_JOIN: &str = "--resume-join";
+/// The hidden flag with which a node on a terminal restarts silently after `leave`.
+const AFTER_LEAVE: &str = "--after-leave";
 const KEY_POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// The global allocator, chosen for the thousands of small allocations per second of tasks and
@@ -78,9 +80,11 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     let introducer_sockets = arguments.host_introducer.map(dlc_transport::bind).transpose()?;
     let listen = sockets.listen;
     let addr = dlc_daemon::initial_address(arguments, &sockets);
-    // Ignore errors: stdout may be a file on a full disk.
     let mut stdout = std::io::stdout();
-    let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
+    if !arguments.after_leave {
+        // Ignore errors: stdout may be a file on a full disk.
+        let _ = writeln!(stdout, "listening {addr}").and_then(|()| stdout.flush());
+    }
     let directory = dlc_daemon::open_directory(arguments, &sockets)?;
     let mut running =
         dlc_daemon::start(arguments, directory, keyring.clone(), sockets, loader, grants)?;
@@ -113,6 +117,8 @@ fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     match exit_reason {
         ExitReason::Requested => Ok(()),
         ExitReason::Left if arguments.join || arguments.temporary => Ok(()),
+        // A program that drives the console through a pipe may wait for the line `listening`.
+        ExitReason::Left if stdout.is_terminal() => Err(restart(arguments, listen, &[AFTER_LEAVE])),
         ExitReason::Left => Err(restart(arguments, listen, &[])),
         ExitReason::Replaced(name, holder) => {
             dlc_daemon::replace_identity(&arguments.data_directory(), &name, holder)?;
@@ -167,7 +173,9 @@ fn start_http(arguments: &NodeArguments, keyring: Keyring, running: &Daemon) {
     let client = Client::in_process(running.addr(), keyring, running.handle.clone());
     match dlc_http::start(address, running.external_ip(), client, api::handle_request) {
         Ok(address) => {
-            eprintln!("dashboard {}", dlc_http::banner(&address));
+            if !arguments.after_leave {
+                eprintln!("dashboard {}", dlc_http::banner(&address));
+            }
             running.set_dashboard(address);
         }
         // The node can run without the HTTP server.
@@ -182,7 +190,7 @@ fn restart(arguments: &NodeArguments, listen: SocketAddr, extra: &[&str]) -> any
     // process is named `exe`.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let error = Command::new(program.unwrap_or("/proc/self/exe".into()))
-        .args(std::env::args_os().skip(1).filter(|argument| argument != RESUME_JOIN))
+        .args(std::env::args_os().skip(1).filter(|word| word != RESUME_JOIN && word != AFTER_LEAVE))
         .args(["--listen", &listen.to_string()])
         .arg("--data-dir")
         .arg(arguments.data_directory())

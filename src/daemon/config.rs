@@ -94,6 +94,9 @@ pub struct NodeArguments {
     /// Resume a `join` after the node has restarted itself under a new name
     #[arg(long, hide = true)]
     pub resume_join: bool,
+    /// Do not repeat the start-up text, because the node has restarted itself after `leave`
+    #[arg(long, hide = true)]
+    pub after_leave: bool,
     /// Number of inference threads, capped at the number of cores [default: all cores, if memory allows]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
     #[arg(env = "DLC_THREADS")]
@@ -170,6 +173,11 @@ impl NodeArguments {
             }
         }
         candidates
+    }
+
+    /// The level at which the node logs its start.
+    pub(crate) fn start_log_level(&self) -> log::Level {
+        if self.after_leave { log::Level::Debug } else { log::Level::Info }
     }
 
     /// Whether the node joins without waiting for the `join` command.

@@ -188,7 +188,7 @@ pub fn open_directory(
     }
     let path = directory.path().display();
     let name = &directory.identity().node;
-    log::info!("node {name}: recovering the log and blobs from {path}");
+    log::log!(arguments.start_log_level(), "node {name}: recovering the log and blobs from {path}");
     Ok(directory)
 }
 
@@ -196,7 +196,8 @@ fn new_node(arguments: &NodeArguments, state: StartupState, now: Time) -> Node {
     let name = &state.me.node;
     let entries = state.recovered.entries.len();
     let blobs = state.local_blobs.len();
-    log::info!("node {name}: {entries} log entries, {blobs} blobs, seed {:#x}", state.seed);
+    let level = arguments.start_log_level();
+    log::log!(level, "node {name}: {entries} log entries, {blobs} blobs, seed {:#x}", state.seed);
     let mut node = Node::new(state, now);
     if arguments.joins_at_start() {
         // Nobody waits for the reply: a refusal is logged, and `list_self` shows progress.

@@ -139,12 +139,16 @@ fn check_leave_and_join(node: &mut Terminal) {
         let id = rows.iter().rev().find_map(|row| row.strip_prefix("Joined as ")).unwrap();
         id.split(':').next().unwrap().to_string()
     };
-    let before = (joined_as(node), address(node));
+    let name = joined_as(node);
+    let address = address(node).unwrap();
     let left = node.run("leave");
     assert!(left.contains("Left the cluster") && left.contains("Type `join`"), "{left}");
+    let repeated = ["listening", "dashboard", "recovering", "log entries"];
+    assert!(!repeated.iter().any(|text| left.contains(text)), "{left}");
     assert!(node.run("list_mem").contains("not joined"));
     assert!(node.run("join").contains("Joined as"));
-    assert_eq!((joined_as(node), address(node)), before);
+    assert_eq!(joined_as(node), name);
+    assert!(node.run("status").contains(&address));
     assert!(node.run("store").contains("lenet0_v0.png"));
 }
 

@@ -3,9 +3,11 @@
 import os
 import re
 import shutil
+import sys
 import tarfile
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -168,11 +170,38 @@ def test_what_has_no_result_raises_a_warning_at_the_callers_line():
 
 
 @pytest.mark.parametrize("cell", [PATHS[0], lambda: Path(PATHS[0]).read_bytes()])
-def test_a_null_gets_an_error_row_in_its_place(cell):
+def test_a_null_gets_an_error_row_in_its_place(cell, capsys):
     cell = cell() if callable(cell) else cell
     with pytest.warns(dlc.ErrorRowsWarning):
         table = dlc.infer("colors.onnx", [cell, None, cell])
     assert table["label"].to_pylist() == [LABELS[0], None, LABELS[0]]
+    # The job gets an empty file in place of a null among images.
+    assert "the file is empty" not in capsys.readouterr().err
+
+
+def test_out_may_be_a_single_file():
+    assert dlc.infer("colors.onnx", "photos", out="rows.parquet", limit=3).rows == 3
+    assert Path("rows.parquet").is_file()
+    assert pq.read_table("rows.parquet")["label"].to_pylist() == COLORS
+    dlc.infer("colors.onnx", [Path(path).read_bytes() for path in PATHS], out=Path("rows.csv"))
+    assert pd.read_csv("rows.csv")["label"].to_list() == LABELS
+    with pytest.raises(dlc.InvalidInputError, match="write_parquet"):
+        dlc.Cluster().submit("colors.onnx", "photos", out="rows.parquet")
+
+
+def test_a_dataset_of_torchvision_is_refused_before_it_is_loaded(monkeypatch):
+    class ImageFolder:
+        def __len__(self):
+            return 1_000_000
+
+        def __getitem__(self, index):
+            assert index == 0
+            return Image.new("RGB", (16, 16)), 0
+
+    # These tests run without torch.
+    monkeypatch.setitem(sys.modules, "torch.utils.data", SimpleNamespace(Dataset=ImageFolder))
+    with pytest.raises(dlc.InvalidInputError, match="the `root` of an `ImageFolder`"):
+        dlc.infer("colors.onnx", ImageFolder())
 
 
 def test_a_second_run_computes_only_new_inputs():
@@ -191,7 +220,6 @@ def test_a_second_run_computes_only_new_inputs():
         ("colors.onnx", 7, {}, dlc.InvalidInputError, "list or a table"),
         ("colors.onnx", "photos", {"top": 0}, dlc.InvalidInputError, "--top"),
         ("colors.onnx", "photos", {"topk": 1}, TypeError, "topk"),
-        ("colors.onnx", "photos", {"out": "a.parquet"}, dlc.InvalidInputError, "directory"),
         ("colors.onnx", {"a": [b""], "b": [b""]}, {}, dlc.InvalidInputError, "`column`"),
         ("colors.onnx", {"image": ["a"], "mask": [b""]}, {}, dlc.InvalidInputError, "`column`"),
         ("colors.onnx", np.arange(2), {}, dlc.InvalidInputError, "no paths or images"),

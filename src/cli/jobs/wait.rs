@@ -6,9 +6,9 @@ use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::source::omissions::{Group, Omissions};
 use dlc_protocol::types::{FileName, JobId};
-use dlc_util::progress;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::{counted, detail, notice};
+use dlc_util::{parent, progress};
 use indicatif::{HumanCount, ProgressBar};
 use serde_json::{Value, json};
 
@@ -245,7 +245,9 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
         format!("{:>9}  {cause} (such as {})", HumanCount(group.count).to_string(), group.example)
     };
     let mut lines = Vec::new();
-    if errors.total() > 0 {
+    // The Python package warns of error rows itself. It knows why it has passed an empty file in
+    // place of an unusable object, and the job does not.
+    if errors.total() > 0 && !parent::is_program() {
         lines.push(format!("job {job} has {}:", counted(errors.total(), "error row")));
         lines.extend(errors.groups().into_iter().map(|group| line(group, &group.cause)));
     }

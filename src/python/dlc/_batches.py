@@ -8,6 +8,7 @@ user wants copied into the results.
 from __future__ import annotations
 
 import os
+import sys
 from collections import Counter
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Collection, Iterator, Mapping, NamedTuple
@@ -94,7 +95,16 @@ def _is_frame(inputs: Any) -> bool:
 
 
 def _as_sequence(inputs: Any) -> Any:
-    """Puts a single image into a list."""
+    """Puts a single image into a list. Refuses a dataset of torchvision before it is loaded."""
+    torch_data = sys.modules.get("torch.utils.data")
+    is_indexed = (
+        torch_data and isinstance(inputs, torch_data.Dataset) and hasattr(inputs, "__len__")
+    )
+    if is_indexed and len(inputs) > 0 and isinstance(inputs[0], tuple):
+        raise InvalidInputError(
+            "the dataset yields tuples, such as an image and its label: pass the `root` of an "
+            "`ImageFolder`, or a list of only the images"
+        )
     if is_array(inputs):
         check_sample_type(inputs)
         return [inputs] if is_one_image(inputs) else inputs

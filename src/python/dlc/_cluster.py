@@ -62,7 +62,12 @@ class Cluster:
         the cluster writes Parquet files. Without it, the rows stay in the cluster.
         """
         model_name = model_argument(model)
-        extra = [] if out is None else [f"--out={as_destination(out)}", "--detach"]
+        if out is not None and names_file(out):
+            raise InvalidInputError(
+                f"a submitted job cannot write the file {out}: pass a directory as `out`, or omit "
+                "`out` and call `Job.write_parquet`"
+            )
+        extra = [] if out is None else [out_argument(out), "--detach"]
         with _temporary.directory() as scratch, ExitStack() as stack:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
             # Upload explicitly: nodes that may read $TMPDIR would otherwise read `scratch` in
@@ -189,15 +194,15 @@ class Job:
             yield from read_batches(Path(scratch, "rows.parquet"), rows)
 
 
-def as_destination(out: PathLike) -> str:
-    """Adds the final slash that marks a directory, and that `pathlib` drops."""
+def names_file(out: PathLike) -> bool:
+    """Returns whether `out` is a single file, and not a directory of parts."""
+    return os.fspath(out).lower().endswith((".parquet", ".csv", ".jsonl"))
+
+
+def out_argument(out: PathLike) -> str:
+    """Returns `--out=PATH`. A directory gets the final slash that `pathlib` drops."""
     text = os.path.expanduser(out)
-    if text.endswith((".parquet", ".csv", ".jsonl")):
-        raise InvalidInputError(
-            f"`out` is a directory for Parquet parts, and {text} names a file: omit it, and use "
-            "`Job.write_parquet` or write the table that `infer` returns"
-        )
-    return text.rstrip("/") + "/"
+    return f"--out={text}" if names_file(out) else f"--out={text.rstrip('/')}/"
 
 
 def check_rows(rows: Any) -> None:

@@ -10,7 +10,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator, overload
 
 from . import _inputs, _temporary
-from ._cluster import BATCH_ROWS, Cluster, as_destination, check_rows, read_batches, read_table
+from ._cluster import (
+    BATCH_ROWS,
+    Cluster,
+    check_rows,
+    names_file,
+    out_argument,
+    read_batches,
+    read_table,
+)
 from ._errors import DlcError, InvalidInputError
 from ._options import Options, model_argument
 from ._summary import Summary, summarize
@@ -61,8 +69,9 @@ def infer(
             encoded images, Pillow images or arrays of pixels, or a column of them in an Arrow,
             pandas or Polars table or a Hugging Face `Dataset`. Their rows keep the order of the
             inputs, and a cell that cannot be used gets an error row.
-        out: A directory or an `s3://` prefix that gets the rows as Parquet files. Only the inputs
-            that it lacks are computed, and the result is then a `Summary`.
+        out: A `.parquet`, `.csv` or `.jsonl` file for the rows. Or a directory or an `s3://`
+            prefix for Parquet files, in which case only the inputs that it lacks are computed.
+            With `out`, the result is a `Summary`.
         progress: Whether to draw progress bars. The default draws them on a terminal and in a
             notebook. `False` also hides the notices.
         options: See `Options`.
@@ -77,17 +86,17 @@ def infer(
         UnavailableError: The cluster does not answer.
     """
     model_name = model_argument(model)
-    extra = [] if out is None else [f"--out={as_destination(out)}"]
+    extra = [] if out is None else [out_argument(out)]
     with _temporary.directory() as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=out is None)
         if out is None:
             with _rows_file(model_name, dataset, scratch, progress) as file:
                 return dataset.complete(read_table(file), 0)
-        if dataset.is_temporary:
+        if dataset.is_temporary and not names_file(out):
             raise InvalidInputError(
-                "`out` recognizes inputs by their paths, which encoded images lack: write the "
-                "table to a Parquet file, and pass its path"
+                "a directory as `out` recognizes inputs by their paths, which encoded images lack: "
+                "name a file as `out`, or write the images to a Parquet file and pass its path"
             )
         ended = Cluster()._infer(model_name, dataset, extra, scratch, progress)
         return summarize(ended, dataset.errors)

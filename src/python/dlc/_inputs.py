@@ -146,8 +146,8 @@ def _write_batch(batch: Batch, options: Options, scratch: Path) -> Dataset:
     check_image_type(column, batch.table[column])
     if keep:
         raise InvalidInputError(
-            "a submitted job cannot `keep` columns beside encoded images: its rows are in the "
-            "order of the table, so append the columns to them"
+            "with `out` or `submit`, a job cannot `keep` columns beside encoded images: call "
+            "`infer` without `out`, or append the columns to the rows, which are in the same order"
         )
     remaining = options.copy()
     remaining.pop("column", None)

@@ -56,11 +56,11 @@ class Options(RowOptions, total=False):
     keep: str | Sequence[str]
     # Without a cluster: prefixes of URLs that a list may name, even at a private address.
     share: str | Sequence[str]
-    # With `out`: keep the rows of inputs that have vanished, in this call and all later calls.
+    # With a directory as `out`: keep the rows of vanished inputs, in this and all later calls.
     append: bool
-    # With `out`: continue the table although its "model", "dataset" or "size" has changed.
+    # With a directory as `out`: continue it although its "model", "dataset" or "size" has changed.
     allow_change: str | Sequence[str]
-    # Try the job on only the first `limit` inputs. Cannot be combined with `out`.
+    # Try the job on only the first `limit` inputs. `out` cannot be a directory then.
     limit: int
     batch_size: int
     # On a cluster: the job's rate relative to the other jobs.

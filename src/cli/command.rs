@@ -279,16 +279,16 @@ impl Command {
         }
     }
 
-    /// Returns whether the command is `infer` without `--out`, which needs a running cluster.
+    /// Returns whether the command is `infer`, and needs a running cluster to keep its rows.
     pub fn lacks_output(&self) -> bool {
-        matches!(self, Command::Infer(infer) if infer.out.is_none())
+        matches!(self, Command::Infer(infer) if infer.lacks_output())
     }
 
     /// Returns whether the command needs no existing cluster state, so that `dlc` can run it on a
     /// node that it starts just for this command.
     pub fn can_run_standalone(&self) -> bool {
         matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
-            || matches!(self, Command::Infer(infer) if infer.out.is_some() && !infer.detach)
+            || matches!(self, Command::Infer(infer) if !infer.lacks_output() && !infer.detach)
     }
 
     /// Returns the directory or the S3 address of the command's inputs. A node that is started just

@@ -13,6 +13,7 @@ use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
+use dlc_util::terminal::notice;
 use serde_json::json;
 
 use crate::output::tables;
@@ -81,6 +82,16 @@ fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, Clie
     published.ok_or_else(|| LocalModelError::NotInModelDirectory(name.clone()).into())
 }
 
+/// Prints a notice if `model` is the built-in `resnet50`, whose name suggests ImageNet's classes.
+pub(crate) fn warn_of_flowers(PublishedModel { model, .. }: &PublishedModel) {
+    if model.name.as_str() == "resnet50" && model.origin == ModelOrigin::ModelDirectory {
+        notice(
+            "resnet50 knows only five kinds of flowers, and labels every image as a flower. For \
+             the 1,000 classes of ImageNet, use microsoft/resnet-50",
+        );
+    }
+}
+
 /// `models`: lists the cluster's models, and the linear probes that this user has trained and saved
 /// locally, but that the cluster lacks. Without a cluster, it lists the models that need no Python.
 pub(crate) fn list(client: &mut Client, node: NodeKind) -> Result<CommandOutput, CommandError> {
@@ -124,6 +135,7 @@ pub(crate) fn list(client: &mut Client, node: NodeKind) -> Result<CommandOutput,
 fn list_without_cluster() -> Result<CommandOutput, CommandError> {
     let classifier = |name: &str, status| (name.into(), OutputKind::Classification, false, status);
     let mut models = Vec::from(DEFAULT_MODELS.map(|name| classifier(name, "built in")));
+    models.push(classifier("imagenet", "built in"));
     for name in saved_linear_probes::names() {
         models.push(classifier(name.as_str(), "trained by you"));
     }

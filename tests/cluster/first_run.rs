@@ -115,10 +115,14 @@ fn settings_appear_at_the_first_use_and_whenever_they_are_a_guess() {
     let verbose = user.ok(&format!("{infer} --verbose"));
     assert!(verbose.contains("net.onnx: images ") && verbose.contains("limited by"), "{verbose}");
 
+    let tiny_trial = user.ok(&format!("{infer} --limit 2"));
+    assert_eq!(tiny_trial, "wrote 2 rows to rows.csv in TIME (RATE), SIZE");
+    draw_bars(&user.path("photos/more"));
+    draw_bars(&user.path("photos/most"));
     let expected = "\
-wrote 2 rows to rows.csv in TIME (RATE), SIZE
+wrote 10 rows to rows.csv in TIME (RATE), SIZE
 a million such images would take about TIME, and their rows about SIZE";
-    assert_eq!(user.ok(&format!("{infer} --limit 2 --batch-size 1 --device cpu")), expected);
+    assert_eq!(user.ok(&format!("{infer} --limit 10 --batch-size 1 --device cpu")), expected);
     let counts: Value = serde_json::from_str(&user.ok(&format!("--json {infer}"))).unwrap();
     assert!(counts["seconds"].as_f64().unwrap() > 0.0);
     assert_eq!(counts["bytes"], user.path("rows.csv").metadata().unwrap().len());
@@ -158,10 +162,38 @@ fn the_onnx_file_of_a_repository_is_downloaded_once_and_called_unverified() {
 }
 
 #[test]
+fn the_row_of_one_image_is_printed_unless_a_cluster_runs() {
+    let user = User::new();
+    let printed = user.ok("infer lenet photos/bar1.png --embeddings");
+    let (summary, row) = printed.split_once('\n').expect(&printed);
+    assert_eq!(summary, "computed 1 row in TIME (RATE), SIZE");
+    let row: Value = serde_json::from_str(row).unwrap();
+    assert!(row["file"] == "bar1.png" && row["label"].is_string() && row["embedding"].is_array());
+
+    let cluster = Cluster::with_nodes(user.home.path(), 1);
+    let image = user.path("photos/bar1.png");
+    let output = cluster.dlc("n1", &["infer", "lenet", image.to_str().unwrap(), "5"]);
+    assert!(output.stdout.starts_with("Inference job submitted"), "{}", output.stderr);
+}
+
+#[test]
+fn the_built_in_resnet_says_that_it_knows_only_flowers() {
+    if !test_support::models::has_pretrained_resnet() {
+        return skipped("the pretrained ResNet-50 is missing; `make models` fetches it");
+    }
+    let printed = User::new().ok("infer resnet photos/bar0.png");
+    assert!(printed.starts_with("resnet50 knows only five kinds of flowers"), "{printed}");
+}
+
+#[test]
 fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
     let user = User::new();
     let glob = "`infer` takes one dataset, but got several paths: put a glob in quotes, as in \
                 'photos/bar*.png', so that the shell does not expand it";
+    let missing =
+        |path| format!("cannot open the directory {path}: No such file or directory (os error 2)");
+    let download = "If you mean the dataset on Hugging Face, download it first: `hf download \
+                    ylecun/mnist --repo-type dataset --local-dir ylecun/mnist`";
     for (line, status, sentence) in [
         (
             "infer lenet photos -o r.csv --normalise",
@@ -197,6 +229,13 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
         ),
         ("infer lenet photos/bar0.png photos/bar1.png -o r.csv", 2, glob),
         ("infer lenet photos/bar0.png photos/bar1.png photos/bar2.png -o r.csv", 2, glob),
+        ("infer lenet photos/bar0.png photos/bar1.png", 2, glob),
+        (
+            "infer lenet ylecun/mnist -o r.csv",
+            1,
+            &format!("{}. {download}", missing("ylecun/mnist")),
+        ),
+        ("infer lenet photos/mnist -o r.csv", 1, &missing("photos/mnist")),
         ("predict lenet photos", 2, "there is no command `predict`: type `dlc infer` instead"),
         (
             "infer yolov8n.pt photos -o r.jsonl",
@@ -211,4 +250,6 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
     let cluster = Cluster::with_nodes(user.home.path(), 1);
     let output = cluster.dlc("n1", &["infer", "lenet", "photos", "--device", "cpu"]);
     assert!(output.stderr.contains("`node --device`"), "{}", output.stderr);
+    let output = cluster.dlc("n1", &["infer", "lenet", "ylecun/mnist"]);
+    assert!(output.stderr.contains(download), "{}", output.stderr);
 }

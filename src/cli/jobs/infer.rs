@@ -30,7 +30,7 @@ use dlc_protocol::source::kept::KeptColumn;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
 use dlc_protocol::source::selection::{Selection, split_root};
 use dlc_protocol::types::{JobId, ModelName};
-use dlc_table::Schema;
+use dlc_table::{Schema, TableFormat};
 use dlc_util::parent;
 use dlc_util::terminal::{counted, notice};
 use indicatif::HumanCount;
@@ -42,9 +42,9 @@ use crate::jobs::wait;
 use crate::output::precision::Suggestion;
 use crate::output::report::ReportFile;
 use crate::output::summary::{self, Pace};
-use crate::output::table_output::{TableOutput, TablePath, is_table_path};
+use crate::output::table_output::{STDOUT, TableOutput, TablePath, is_table_path};
 use crate::syntax::{arguments, labels};
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, models};
 
 /// The arguments of `infer`: the job's request, and the options that concern only this client.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
@@ -56,7 +56,8 @@ pub struct InferArguments {
     /// dlc writes CSV.
     ///
     /// With --out, the command needs no cluster. Without it, the command submits the job to a
-    /// running cluster, and returns at once.
+    /// running cluster, and returns at once. If no cluster runs and DATASET is one image, it prints
+    /// the row as JSON.
     #[arg(short, long, value_name = "FILE|DIR/", help_heading = OUTPUT)]
     pub(crate) out: Option<String>,
     /// Also write a page with a sample of the results
@@ -97,6 +98,12 @@ impl InferArguments {
     pub(crate) fn root(&self) -> String {
         let name = &self.request.dataset;
         if name == dataset::STDIN { ".".into() } else { dataset::split(name).0 }
+    }
+
+    /// Returns whether only a cluster could keep the rows. The row of a single image can be printed
+    /// instead, but not for the Python package, which expects the id of a job.
+    pub(crate) fn lacks_output(&self) -> bool {
+        self.out.is_none() && (parent::is_program() || !dataset::is_image(&self.request.dataset))
     }
 
     /// Returns the absolute path or the S3 address of `--out DIR/`, or `None` for any other output.
@@ -172,9 +179,10 @@ pub(crate) fn infer(
     if !arguments.share.is_empty() && caller.node == NodeKind::Lasting {
         return Err(UsageError::ShareOfCluster.into());
     }
-    let Some(out) = &arguments.out else {
+    if arguments.out.is_none() && caller.node == NodeKind::Lasting {
         return announce(prepare(client, arguments, None, caller.node)?.submit(client)?);
-    };
+    }
+    let out = arguments.out.as_deref().unwrap_or(STDOUT);
     let report = arguments.report.as_deref().map(ReportFile::open).transpose()?;
     let suggestion = match arguments.request.rows.precision {
         None => Suggestion::HalfPrecision,
@@ -194,7 +202,11 @@ pub(crate) fn infer(
         }
         return destination::wait_for_parts(client, submission, out, report, suggestion, caller);
     }
-    let path = TablePath::new(out, caller)?;
+    let mut path = TablePath::new(out, caller)?;
+    if arguments.out.is_none() {
+        // CSV could not hold an embedding or boxes.
+        path.format = TableFormat::JsonLines;
+    }
     path.check(known_columns(&arguments.request.rows))?;
     let prepared = prepare(client, arguments, None, caller.node)?;
     let output = path.open(postprocess::schema(&prepared.spec.output))?;
@@ -205,7 +217,7 @@ pub(crate) fn infer(
     let limit = arguments.request.limit;
     match wait_and_write(client, job, limit, output, report, suggestion, caller) {
         Err(CommandError::Client(ClientError::Interrupted)) => match caller.node {
-            NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.clone() }.into()),
+            NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.into() }.into()),
             NodeKind::Temporary => Err(InferError::JobDiscarded.into()),
         },
         result => result,
@@ -272,12 +284,17 @@ fn prepare(
         }
         dataset => dataset?,
     };
-    if (column.is_some() || !keep.is_empty()) && split_root(&dataset.name).is_none() {
+    let is_path = split_root(&dataset.name).is_some();
+    if (column.is_some() || !keep.is_empty()) && !is_path {
         return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
     }
     request.dataset = dataset.name;
     let model = jobs::find_model(client, &request)?;
     let mut job = request.prepare(client, &model, labels)?;
+    // The commissioned job reads flowers that were uploaded, and gets no notice.
+    if job.spec.output.kind == OutputKind::Classification && is_path {
+        models::warn_of_flowers(&model);
+    }
     let key = job.spec.model.clone();
     job.unshared = dataset.unshared;
     // Publishing has loaded the model only at full precision. The job should not begin with a wait

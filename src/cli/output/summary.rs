@@ -16,6 +16,8 @@ use indicatif::HumanCount;
 use crate::output::table_output::WrittenTable;
 
 const MILLION: f64 = 1e6;
+/// The fewest results from which a trial is extrapolated. The first images are untypically slow.
+const TRIAL_RESULTS_MIN: u64 = 10;
 
 /// How long a job has taken for the images that it has computed.
 #[derive(Clone, Copy)]
@@ -103,10 +105,10 @@ fn is_where_client_looked(parts: &PartsSpec) -> bool {
 
 /// Extrapolates the time and size of a trial with `--limit` to a million images. The job's startup
 /// and the table's footer are left out, because they dominate a trial, and do not grow with the
-/// job. Returns `None` if the trial has only error rows, or no usable timings.
+/// job. Returns `None` if the trial has too few results, or no usable timings.
 pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Option<String> {
     // Error rows say nothing about the time of the model.
-    if ended.stats.errors == ended.stats.count {
+    if ended.stats.count < ended.stats.errors + TRIAL_RESULTS_MIN {
         return None;
     }
     let nodes = &ended.stages.nodes;
@@ -118,7 +120,32 @@ pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Op
     let place = if nodes.len() > 1 { format!(" on {} nodes", nodes.len()) } else { String::new() };
     Some(format!(
         "a million such images would take about {}{place}, and their rows about {}",
-        format_seconds(MILLION / rate),
+        format_roughly(MILLION / rate),
         format_bytes((MILLION * row_bytes) as u64)
     ))
+}
+
+/// Formats an estimated time in one unit and with two significant digits, as in "150 h".
+fn format_roughly(seconds: f64) -> String {
+    let (number, unit) = match seconds {
+        ..60.0 => (seconds, "s"),
+        ..3_600.0 => (seconds / 60.0, "min"),
+        _ => (seconds / 3_600.0, "h"),
+    };
+    let step = 10_f64.powf(number.log10().floor() - 1.0);
+    format!("{} {unit}", format_number((number / step).round() * step))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_estimate_has_two_significant_digits() {
+        for (seconds, text) in
+            [(42.4, "42 s"), (754.0, "13 min"), (9_100.0, "2.5 h"), (556_680.0, "150 h")]
+        {
+            assert_eq!(format_roughly(seconds), text);
+        }
+    }
 }

@@ -114,6 +114,41 @@ impl Failure for LocalDatasetError {
     }
 }
 
+/// A dataset is missing, and its name has the form of a repository on Hugging Face.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{cause}. If you mean the dataset on Hugging Face, download it first: `hf download {name} \
+     --repo-type dataset --local-dir {name}`"
+)]
+struct NotDownloaded {
+    name: String,
+    cause: CommandError,
+}
+
+impl Failure for NotDownloaded {
+    fn kind(&self) -> ErrorKind {
+        self.cause.kind()
+    }
+}
+
+/// Adds the command that downloads `dataset` to `error`, if the dataset is missing and may be
+/// `OWNER/NAME` on Hugging Face. The hub is not asked, because a mistyped path may be confidential.
+fn suggest_download(dataset: &str, error: CommandError) -> CommandError {
+    let is_missing =
+        matches!(error, CommandError::Client(ClientError::Refused(Refusal::NoInputs(_))))
+            || matches!(error.downcast_ref(), Some(LocalDatasetError::Open { .. }));
+    let Some((owner, name)) = dataset.split_once('/') else { return error };
+    let is_word = |word: &str| {
+        word.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+            && word.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter))
+    };
+    let is_file = has_image_extension(name.as_ref()) || Format::of(name) != Format::Images;
+    if is_missing && is_word(owner) && is_word(name) && !is_file && !exists(owner) {
+        return NotDownloaded { name: dataset.into(), cause: error }.into();
+    }
+    error
+}
+
 fn quote(word: &str) -> String {
     shlex::try_quote(word).map_or(word.into(), Into::into)
 }
@@ -162,7 +197,8 @@ pub(crate) fn resolve(
             return list_images(dataset, absolute, &selection);
         }
     }
-    Ok(Dataset { name: name?, unshared: None })
+    let name = name.map_err(|error| suggest_download(dataset, error))?;
+    Ok(Dataset { name, unshared: None })
 }
 
 /// Detects the format of the files that `selection` selects in `directory`. Fails if there are no
@@ -348,6 +384,12 @@ fn has_match(directory: &str, glob: Option<&str>) -> bool {
     let Some(Ok(glob)) = glob.map(Glob::new) else { return false };
     let root: Arc<dyn Store> = Arc::new(root);
     root.list(None, Some(glob)).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// Returns whether `dataset` is a single image on this machine.
+pub(super) fn is_image(dataset: &str) -> bool {
+    let _watch = progress::watch(dataset.as_ref());
+    has_image_extension(dataset.as_ref()) && Path::new(dataset).is_file()
 }
 
 fn exists(path: &str) -> bool {

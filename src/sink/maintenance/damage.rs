@@ -15,7 +15,7 @@ use crate::environment::Environment;
 use crate::error::WriteError;
 use crate::maintenance::shrinking::{count_confirmed_results, is_too_few};
 use crate::orders::Completion;
-use crate::part::footer::{PARQUET_MAGIC, has_intact_footer};
+use crate::part::footer::{has_intact_footer, is_framed_as_parquet};
 use crate::part::index::{PartIndex, Span};
 use crate::part::part_reader::PartReader;
 use crate::part::{DamagedPart, has_announced_size};
@@ -44,9 +44,7 @@ pub(crate) fn examine(
 ) -> Result<Condition, WriteError> {
     let index = match PartIndex::read(part)? {
         Ok(index) => index,
-        Err(DamagedPart::NoIndex)
-            if part.start().starts_with(PARQUET_MAGIC) && part.read_last(4)? == PARQUET_MAGIC =>
-        {
+        Err(DamagedPart::NoIndex) if is_framed_as_parquet(part)? => {
             return Err(WriteError::Damaged(file.name, DamagedPart::NoIndex));
         }
         Err(_) => return Ok(Condition { part: None, is_damaged: true }),

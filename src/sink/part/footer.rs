@@ -11,7 +11,7 @@ use crate::part::index::PartIndex;
 use crate::part::part_reader::PartReader;
 
 /// The magic number with which a Parquet file begins and ends.
-pub(crate) const PARQUET_MAGIC: &[u8; 4] = b"PAR1";
+const PARQUET_MAGIC: &[u8; 4] = b"PAR1";
 /// The size of the footer's length and of the magic number, which follow the footer.
 const TRAILER_BYTES: u64 = 8;
 /// The maximum number of bytes that are verified. A footer with 1,000 class names has 30 kB.
@@ -39,6 +39,15 @@ impl FooterDigest {
 fn announced_bytes(end: &[u8]) -> Option<u64> {
     let length = end.strip_suffix(PARQUET_MAGIC)?.last_chunk()?;
     Some(u64::from(u32::from_le_bytes(*length)) + TRAILER_BYTES)
+}
+
+/// Returns whether `file` begins and ends as a Parquet file does.
+pub(crate) fn is_framed_as_parquet(file: &PartReader) -> Result<bool, StorageError> {
+    // A write that was cut off after the first magic number also ends with that number.
+    if file.file_bytes() < PARQUET_MAGIC.len() as u64 + TRAILER_BYTES {
+        return Ok(false);
+    }
+    Ok(file.start().starts_with(PARQUET_MAGIC) && file.read_last(4)? == PARQUET_MAGIC)
 }
 
 /// Returns whether the part with this `index` has the footer that was written.

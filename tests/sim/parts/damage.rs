@@ -13,6 +13,7 @@ type Damage = fn(&mut Vec<u8>);
 
 const FLIPPED_FOOTER: Damage = |content| *content.iter_mut().nth_back(20).expect("a footer") ^= 1;
 const TRUNCATED: Damage = |content| content.truncate(content.len() - 20);
+const ONLY_MAGIC: Damage = |content| *content = b"PAR1".to_vec();
 const ZEROED: Damage = |content| content.fill(0);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -104,7 +105,7 @@ fn data_files(storage: &MemoryStorage) -> BTreeMap<DestinationFile, Vec<u8>> {
 #[test]
 fn the_rows_of_a_damaged_part_are_computed_again() {
     for files in [images("abcdef"), members(6, 0)] {
-        for damage in [FLIPPED_FOOTER, TRUNCATED, ZEROED] {
+        for damage in [FLIPPED_FOOTER, TRUNCATED, ONLY_MAGIC, ZEROED] {
             Case::new(files.clone(), damage, Mode::Mirror).assert_replaced(&files);
         }
         Case::new(files.clone(), FLIPPED_FOOTER, Mode::Append).assert_replaced(&files);

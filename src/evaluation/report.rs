@@ -2,6 +2,7 @@
 //! truth is known.
 
 mod boxes;
+mod embeddings;
 mod labels;
 mod page;
 mod sample;

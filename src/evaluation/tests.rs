@@ -1,5 +1,7 @@
 //! Hand-computed cases. `tests/cluster/evaluation.rs` has the comparison with scikit-learn.
 
+mod neighbors;
+
 use dlc_model::postprocess::classification;
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::model::ModelKey;

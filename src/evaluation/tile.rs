@@ -1,8 +1,10 @@
 //! A *tile* shows one row: a thumbnail with its boxes or its map, and the result below it. A
-//! [report](crate::report) and a job's page in the dashboard both consist of tiles.
+//! [report](crate::report) and a job's page in the dashboard both consist of tiles. The tile of an
+//! embedding is followed by the tiles of its nearest neighbors.
 
 mod captions;
 mod figure;
+mod neighbors;
 
 use dlc_model::postprocess::classification::{self, Prediction};
 use dlc_model::postprocess::{self, detection, maps};
@@ -15,6 +17,7 @@ use dlc_table::ColumnType;
 use self::figure::Line;
 pub use self::figure::Palette;
 pub(crate) use self::figure::{Figure, Size, Thumbnail};
+pub use self::neighbors::{Coverage, NeighborSearch};
 use crate::detection::{DrawnBox, DrawnImage};
 use crate::metrics::Mistake;
 
@@ -25,13 +28,15 @@ pub const STYLE: &str = include_str!("web/tiles.css");
 const LABELS_MAX: usize = 5;
 /// Maximum number of boxes of a row. The most confident boxes are kept.
 const BOXES_MAX: usize = 30;
-/// Maximum length of a value below an image. Longer values, such as embeddings, are truncated.
+/// Maximum length of a value below an image. Longer values, such as raw outputs, are truncated.
 const VALUE_CHARS_MAX: usize = 48;
 
 /// A row, reduced to what a page shows.
 pub struct Tile {
     image: RowImage,
     content: Content,
+    /// The most similar images, best first, if a [`NeighborSearch`] has added them.
+    neighbors: Vec<Tile>,
 }
 
 enum Content {
@@ -58,26 +63,35 @@ impl Tile {
     pub fn new(row: Row, output: &OutputSpec) -> Tile {
         let image = row.image();
         let content = Content::read(row, output).unwrap_or_else(Content::Error);
-        Tile { image, content }
+        Tile::showing(image, content)
+    }
+
+    fn showing(image: RowImage, content: Content) -> Tile {
+        Tile { image, content, neighbors: Vec::new() }
     }
 
     pub(crate) fn of_mistake(mistake: &Mistake) -> Tile {
         let ranking = vec![(mistake.label.clone(), mistake.confidence)];
         let truth = Some(mistake.truth.clone());
-        Tile { image: mistake.image.clone(), content: Content::Labels { ranking, truth } }
+        Tile::showing(mistake.image.clone(), Content::Labels { ranking, truth })
     }
 
     pub(crate) fn of_detections(drawn: &DrawnImage) -> Tile {
-        Tile { image: drawn.input.clone(), content: Content::Detections(drawn.clone()) }
+        Tile::showing(drawn.input.clone(), Content::Detections(drawn.clone()))
     }
 
     pub(crate) fn of_verdicts(drawn: &DrawnImage) -> Tile {
-        Tile { image: drawn.input.clone(), content: Content::Verdicts(drawn.clone()) }
+        Tile::showing(drawn.input.clone(), Content::Verdicts(drawn.clone()))
     }
 
     /// Returns the name and the version of the row's input.
     pub fn image(&self) -> &RowImage {
         &self.image
+    }
+
+    /// Returns the tiles of the most similar images, best first.
+    pub fn neighbors(&self) -> &[Tile] {
+        &self.neighbors
     }
 
     /// Returns whether the tile shows an error instead of a thumbnail.
@@ -104,9 +118,10 @@ impl Tile {
         }
     }
 
-    /// Renders the tile for a page whose script loads the thumbnail into the `img` element.
+    /// Renders the tile for a page whose script loads the thumbnails into the `img` elements: first
+    /// the tile's own, and then those of its [neighbors](Tile::neighbors).
     pub fn to_html(&self, palette: &mut Palette) -> String {
-        Figure::new(self, Thumbnail::Deferred, Size::Small, palette).to_string()
+        Figure::new(self, &mut |_| Thumbnail::Deferred, Size::Small, palette).to_string()
     }
 }
 
@@ -138,9 +153,9 @@ impl Content {
                 let lines = first_values(output, &row.outcome);
                 Content::Map { kind, outcome: row.outcome, lines }
             }
-            OutputKind::Embedding | OutputKind::Raw => {
-                Content::Values(first_values(output, &row.outcome))
-            }
+            // The values of an embedding mean nothing to a reader, so its neighbors are shown.
+            OutputKind::Embedding => Content::Values(Vec::new()),
+            OutputKind::Raw => Content::Values(first_values(output, &row.outcome)),
         })
     }
 }

@@ -283,6 +283,53 @@ fn true_labels_and_an_accuracy_are_shown_if_the_model_has_most_classes() {
     }
 }
 
+/// JavaScript that tests whether the first pixel of each image has the shade in its file's name.
+const SHADES_FIT: &str = "
+Promise.all([...document.querySelectorAll('figure:has([src])')].map(async (figure) => {
+    const image = figure.querySelector('img');
+    await image.decode();
+    const context = new OffscreenCanvas(4, 4).getContext('2d');
+    context.drawImage(image, 0, 0);
+    const shade = parseInt(figure.querySelector('.file').textContent);
+    return Math.abs(context.getImageData(0, 0, 1, 1).data[0] - shade) < 10;
+})).then((fits) => fits.every(Boolean))";
+
+#[test]
+fn the_page_of_embeddings_shows_the_images_of_nearest_neighbors() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    fs::create_dir(dir.join("photos")).unwrap();
+    for shade in [100, 130, 160, 190, 220] {
+        let image =
+            image::GrayImage::from_fn(4, 4, |x, _| [if x < 2 { shade } else { 255 }].into());
+        image.save(dir.join(format!("photos/{shade} {MARKUP}.png"))).unwrap();
+    }
+    // The page searches only the latest 2,000 rows of this list.
+    fs::write(dir.join("photos/list.txt"), format!("100 {MARKUP}.png\n").repeat(2_001)).unwrap();
+    let cluster = start_cluster(dir, 2);
+    for dataset in ["./photos/*.png", "./photos/list.txt"] {
+        cluster.ok("n1", &["--json", "infer", "net.onnx", dataset, "--task=embedding", "--out=-"]);
+    }
+    let url = dashboard_url(&cluster, "n1");
+    let (addr, token) = split_url(&url);
+    let gallery = get(addr, &format!("/api/jobs/1/gallery?token={token}")).1;
+    assert!(gallery.contains("2,000 embeddings, from a sample"), "{gallery}");
+
+    let Some(mut page) = Browser::open(&format!("{url}&job=0"), 390) else {
+        return skipped("chromium is not installed");
+    };
+    page.wait_for(&says("5 embeddings, from all rows"));
+    page.wait_for("document.querySelectorAll('.neighbors [src]').length === 5 * 4");
+    let shades =
+        "[...tiles.firstChild.querySelectorAll('.file')].map((file) => parseInt(file.title))";
+    assert_eq!(page.evaluate(shades), json!([220, 190, 160, 130]));
+    assert_eq!(page.evaluate(SHADES_FIT), true);
+    assert_eq!(page.evaluate("document.getElementById('injected')"), Value::Null);
+    assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
+    page.check_accessibility("job page with neighbors");
+}
+
 fn get_image(addr: SocketAddr, path: &str) -> image::RgbImage {
     let url = format!("http://{addr}{path}");
     let curl = std::process::Command::new("curl").args(["-s", "--noproxy", "*", &url]).output();

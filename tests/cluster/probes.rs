@@ -62,7 +62,7 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
         fs::remove_file(home.join("page.html")).unwrap();
     }
     run(home, "infer mine sides/val/left --task embedding --out e.jsonl --report page.html", 0);
-    assert_eq!(report().matches("<img ").count(), 3);
+    assert_eq!(report().matches("<img ").count(), 2 * 2 + 3 * 3, "the pairs, and the neighbors");
     assert!(!report().contains("Accuracy"));
     run(home, "infer mine sides/val/left --task raw --out r.jsonl --report page.html", 0);
     assert_eq!(report().matches("</b> [").count(), 3);

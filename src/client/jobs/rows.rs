@@ -134,9 +134,9 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Returns whether the job had ended and stored all its rows when they were opened.
-    pub fn is_final(&self) -> bool {
-        self.expected.is_some()
+    /// Returns the number of rows, if the job had ended and stored them all when they were opened.
+    pub fn final_count(&self) -> Option<u64> {
+        self.expected
     }
 
     /// Returns the last rows, as many as `limit` allows. It reads only the parts that may have

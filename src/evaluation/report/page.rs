@@ -33,14 +33,14 @@ pub(super) fn draw(job: &mut impl EndedJob, tiles: &[Tile], size: Size) -> Vec<F
         Size::Small => 256,
         Size::Large => 640,
     };
+    let mut thumbnail_of = |tile: &Tile| match job.thumbnail(tile.image(), side) {
+        Some(jpeg) => Thumbnail::Jpeg(tile.paint(jpeg)),
+        None => Thumbnail::Missing,
+    };
     let mut palette = Palette::default();
     let mut figures = Vec::new();
     for tile in progress::files(tiles.len() as u64, "report").wrap_iter(tiles.iter()) {
-        let thumbnail = match job.thumbnail(tile.image(), side) {
-            Some(jpeg) => Thumbnail::Jpeg(tile.paint(jpeg)),
-            None => Thumbnail::Missing,
-        };
-        figures.push(Figure::new(tile, thumbnail, size, &mut palette));
+        figures.push(Figure::new(tile, &mut thumbnail_of, size, &mut palette));
     }
     figures
 }

@@ -1,9 +1,11 @@
 //! The report of a job that is not a detection job: some results, and the first errors.
 
 use askama::Template;
+use dlc_protocol::model::OutputKind;
 use dlc_protocol::source::address::redact;
 use dlc_util::terminal::counted;
 
+use super::embeddings::{EmbeddingSections, RandomSample};
 use super::labels::LabelSections;
 use super::page::{self, Head};
 use crate::job::EndedJob;
@@ -17,6 +19,8 @@ const ERRORS_MAX: usize = 10;
 struct SampleReport<'a> {
     head: Head<'a>,
     labels: Option<LabelSections<'a>>,
+    /// For a job of embeddings, these sections replace `figures`.
+    embeddings: Option<EmbeddingSections>,
     figures: Vec<Figure>,
     error_count: u64,
     errors: Vec<String>,
@@ -29,6 +33,8 @@ pub(super) fn render<J: EndedJob>(
     labels: Option<LabelSections>,
 ) -> Result<String, J::Error> {
     let summary = head.summary;
+    let output = &summary.spec.output;
+    let mut embeddings = (output.kind == OutputKind::Embedding).then(RandomSample::default);
     let mut tiles = Vec::new();
     let mut errors = Vec::new();
     let mut error_count = 0;
@@ -40,12 +46,15 @@ pub(super) fn render<J: EndedJob>(
             if errors.len() < ERRORS_MAX {
                 errors.push(format!("{}: {error}", redact(&row.file)));
             }
+        } else if let Some(embeddings) = &mut embeddings {
+            embeddings.add(row);
         } else if (tiles.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
             // The sample has fallen behind an even spread of `IMAGES_MAX` rows over the table.
-            tiles.push(Tile::new(row, &summary.spec.output));
+            tiles.push(Tile::new(row, output));
         }
         Ok(())
     })?;
+    let embeddings = embeddings.map(|sample| EmbeddingSections::new(job, sample, output));
     let figures = page::draw(job, &tiles, Size::Small);
-    Ok(page::render(&SampleReport { head, labels, figures, error_count, errors }))
+    Ok(page::render(&SampleReport { head, labels, embeddings, figures, error_count, errors }))
 }

@@ -74,25 +74,28 @@ pub(crate) struct Figure {
     lines: Vec<Line>,
     /// The true label, if the best label is wrong.
     correction: Option<String>,
+    neighbors: Vec<Figure>,
 }
 
 // Its template has escaped it, so another template must not escape it again.
 impl HtmlSafe for Figure {}
 
 impl Figure {
+    /// Draws `tile` and its neighbors, with the images that `thumbnail_of` returns.
     pub(crate) fn new(
         tile: &Tile,
-        thumbnail: Thumbnail,
+        thumbnail_of: &mut impl FnMut(&Tile) -> Thumbnail,
         size: Size,
         palette: &mut Palette,
     ) -> Figure {
         let mut figure = Figure {
             file: redact(&tile.image.file),
             error: None,
-            thumbnail,
+            thumbnail: thumbnail_of(tile),
             overlay: None,
             lines: Vec::new(),
             correction: None,
+            neighbors: Vec::new(),
         };
         match &tile.content {
             Content::Error(error) => figure.error = Some(error.clone()),
@@ -113,6 +116,9 @@ impl Figure {
                 figure.lines = count_verdicts(drawn);
             }
             Content::Map { lines, .. } | Content::Values(lines) => figure.lines = lines.clone(),
+        }
+        for neighbor in &tile.neighbors {
+            figure.neighbors.push(Figure::new(neighbor, thumbnail_of, size, palette));
         }
         figure
     }

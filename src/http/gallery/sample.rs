@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, jobs};
-use dlc_evaluation::tile::{Palette, Tile};
+use dlc_evaluation::tile::{Coverage, NeighborSearch, Palette, Tile};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::FileLocation;
@@ -39,25 +39,39 @@ pub(super) struct Sample {
     tiles: Vec<Tile>,
     /// The position in `tiles` of each row that has an image, by the row's id.
     positions: BTreeMap<String, usize>,
+    /// For a job of embeddings, a text that says among which rows the neighbors were sought.
+    search_scope: Option<String>,
 }
 
 impl Sample {
     pub(super) fn read(client: &mut Client, job: JobId) -> Result<Sample, ClientError> {
         let rows = jobs::rows_so_far(client, job)?;
         let location = rows.location.clone();
-        let is_final = rows.is_final();
+        let final_count = rows.final_count();
         let output = rows.output.clone();
         let limit = jobs::RowLimit::count(sample_size(&output)).within(SAMPLE_BYTES_MAX);
+        let mut rows = rows.last_rows(limit)?;
+        rows.reverse();
+        let is_all = final_count == Some(rows.len() as u64);
+        let coverage = if is_all { Coverage::All } else { Coverage::Latest };
+        let search = (output.kind == OutputKind::Embedding).then(|| NeighborSearch::new(&rows));
         let mut tiles = Vec::new();
         let mut positions = BTreeMap::new();
-        for row in rows.last_rows(limit)?.into_iter().rev() {
-            let tile = Tile::new(row, &output);
+        for row in rows {
+            let mut tile = Tile::new(row, &output);
+            // Embeddings have no labels to filter by, so only the first tiles are ever shown.
+            if let Some(search) = &search
+                && tiles.len() < TILES
+            {
+                search.add_neighbors(tiles.len(), &mut tile);
+            }
             if !tile.is_error() {
                 positions.entry(row_id(&tile)).or_insert(tiles.len());
             }
             tiles.push(tile);
         }
-        Ok(Sample { location, is_final, tiles, positions })
+        let search_scope = search.map(|search| search.describe(coverage));
+        Ok(Sample { location, is_final: final_count.is_some(), tiles, positions, search_scope })
     }
 
     /// Returns whether the job's images were a temporary upload, which is gone.
@@ -76,13 +90,19 @@ impl Sample {
     pub(super) fn describe(&self, filter: &Filter, palette: &mut Palette) -> Value {
         let matches = Vec::from_iter(self.tiles.iter().filter(|tile| filter.accepts(tile)));
         let rows = matches.iter().take(TILES).map(|tile| {
-            json!({ "row": row_id(tile), "file": tile.image().file, "html": tile.to_html(palette) })
+            json!({
+                "row": row_id(tile),
+                "file": tile.image().file,
+                "neighbors": Vec::from_iter(tile.neighbors().iter().map(row_id)),
+                "html": tile.to_html(palette),
+            })
         });
         json!({
             "sampled": self.tiles.len(),
             "final": self.is_final,
             "labels": self.count_labels(),
             "matches": matches.len(),
+            "search_scope": self.search_scope,
             "rows": Vec::from_iter(rows),
         })
     }
@@ -107,14 +127,16 @@ fn row_id(tile: &Tile) -> String {
 }
 
 /// Returns how many of a job's latest rows to sample. Large rows get a smaller sample. Rows without
-/// labels cannot be filtered, so only as many are read as are shown.
+/// labels or an embedding are neither filtered nor searched, so only as many are read as are shown.
 fn sample_size(output: &OutputSpec) -> usize {
     match output.kind {
         // Such a row can have megabytes.
         OutputKind::Detection if output.has_embedding || output.tiling.is_some() => TILES,
         // Each box also has a mask, keypoints or corners.
         OutputKind::Detection if output.box_field.is_some() => 100,
-        OutputKind::Embedding | OutputKind::Raw => TILES,
+        OutputKind::Raw => TILES,
+        // The neighbors of the rows that are shown come from this sample.
+        OutputKind::Embedding => 2_000,
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => TILES,
         // Rows with only labels are the smallest.
         OutputKind::Classification | OutputKind::MultiLabel if !output.has_embedding => 10_000,

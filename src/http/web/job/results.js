@@ -11,7 +11,7 @@ import { createTile } from "./tiles.js";
 const REFRESH_PERIOD_MS = 5000;
 const BARS_MAX = 10;
 
-/** The tiles that are shown, by row id. A refresh reuses them, to avoid reloading their images. */
+/** The tiles that are shown. A refresh reuses them, to avoid reloading their images. */
 let tiles = new Map();
 let nextRefresh = 0;
 /** Counts the requests, so that a late response does not replace a newer one. */
@@ -32,9 +32,13 @@ async function imageOf(job, row) {
 
 function renderTiles(job, rows) {
   const kept = tiles;
-  const tileOf = ({ row, html }) => kept.get(row) ?? createTile(html, () => imageOf(job, row));
-  // A list may name a file several times.
-  tiles = new Map(rows.map((row) => [row.row, tileOf(row)]));
+  tiles = new Map();
+  for (const { row, neighbors, html } of rows) {
+    const ids = [row, ...neighbors];
+    // A list may name a file several times, and the neighbors of a row change while its job runs.
+    const key = ids.join();
+    tiles.set(key, kept.get(key) ?? createTile(html, (index) => imageOf(job, ids[index])));
+  }
   $("tiles").replaceChildren(...tiles.values());
 }
 
@@ -58,8 +62,9 @@ function renderLabels({ labels, sampled }) {
   $("label").replaceChildren(new Option("All labels", ""), ...options);
 }
 
-function describeMatches({ matches, sampled }, isFiltered) {
+function describeMatches({ matches, sampled, search_scope }, isFiltered) {
   if (!sampled) return "No rows yet.";
+  if (search_scope) return `The latest rows, each with its nearest neighbors. ${search_scope}`;
   if (!isFiltered) return "The latest rows.";
   return `${formatNumber(matches)} of the latest ${formatNumber(sampled)} rows match.`;
 }

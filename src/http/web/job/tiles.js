@@ -1,4 +1,4 @@
-// Turns the HTML of a tile, which the node has drawn, into an element that loads its image.
+// Turns the HTML of a tile, which the node has drawn, into an element that loads its images.
 
 import { element } from "../dom.js";
 
@@ -13,12 +13,17 @@ const lazyLoader = new IntersectionObserver(
   { rootMargin: "600px" },
 );
 
-/** Creates a tile that shows the image whose URL `loadImage` resolves with, if any. */
+/** Creates a tile whose images have the URLs that `loadImage(index)` resolves with, if any. */
 export function createTile(html, loadImage) {
   // The node's template has escaped all labels and file names.
   const tile = element("div", { innerHTML: html }).firstElementChild;
-  const image = tile.querySelector("img");
-  if (!image) return tile;
+  for (const [index, image] of tile.querySelectorAll("img").entries()) {
+    loadLazily(image, () => loadImage(index));
+  }
+  return tile;
+}
+
+function loadLazily(image, loadImage) {
   image.loadImage = async () => {
     try {
       const url = await loadImage();
@@ -29,5 +34,4 @@ export function createTile(html, loadImage) {
     }
   };
   lazyLoader.observe(image);
-  return tile;
 }

@@ -1,7 +1,5 @@
 //! Hand-computed cases. `tests/cluster/evaluation.rs` has the comparison with scikit-learn.
 
-mod neighbors;
-
 use dlc_model::postprocess::classification;
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::model::ModelKey;
@@ -31,7 +29,7 @@ impl EndedJob for Vec<Row> {
     }
 }
 
-fn summary(rows: usize) -> ResultSummary {
+pub(crate) fn summary(rows: usize) -> ResultSummary {
     let model = ModelKey::new(ModelName::new("pets").unwrap(), Digest::of(b""));
     ResultSummary {
         job: JobId(3),

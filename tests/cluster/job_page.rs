@@ -314,12 +314,15 @@ fn the_page_of_embeddings_shows_the_images_of_nearest_neighbors() {
     let url = dashboard_url(&cluster, "n1");
     let (addr, token) = split_url(&url);
     let gallery = get(addr, &format!("/api/jobs/1/gallery?token={token}")).1;
-    assert!(gallery.contains("2,000 embeddings, from a sample"), "{gallery}");
+    assert!(
+        gallery.contains("a sample, the latest rows, and compares 2,000 embeddings"),
+        "{gallery}"
+    );
 
     let Some(mut page) = Browser::open(&format!("{url}&job=0"), 390) else {
         return skipped("chromium is not installed");
     };
-    page.wait_for(&says("5 embeddings, from all rows"));
+    page.wait_for(&says("all rows, and compares 5 embeddings"));
     page.wait_for("document.querySelectorAll('.neighbors [src]').length === 5 * 4");
     let shades =
         "[...tiles.firstChild.querySelectorAll('.file')].map((file) => parseInt(file.title))";

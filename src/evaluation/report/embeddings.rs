@@ -1,5 +1,8 @@
 //! The part of a report that shows which images have similar embeddings.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
 use askama::Template;
@@ -21,7 +24,8 @@ const PAIRS_MAX: usize = 24;
 const IMAGES_MAX: usize = 24;
 
 /// A uniform sample of results, which is the same each time: those whose positions have the lowest
-/// hashes (bottom-k sampling). Evenly spaced rows would never include a file and the copy next to it.
+/// hashes (bottom-k sampling). Evenly spaced rows would never include both a file and the copy that
+/// follows it.
 #[derive(Default)]
 pub(super) struct RandomSample {
     /// The sampled rows, by the hash of their position and that position.

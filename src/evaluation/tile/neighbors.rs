@@ -121,29 +121,32 @@ impl NeighborSearch {
 
     /// Tells the reader of a page what was compared, and what was not.
     pub fn describe(&self, coverage: Coverage) -> String {
-        const OUTSIDE: &str = "Closer images may exist outside the sample.";
-        let compared = counted(self.images.len() as u64, "embedding");
         let scope = match coverage {
-            Coverage::All => "all rows.".into(),
+            Coverage::All => "all rows".into(),
             Coverage::Random { results } => {
-                format!("a random sample of the {} results. {OUTSIDE}", HumanCount(results))
+                format!("only a random sample of the {} results", HumanCount(results))
             }
-            Coverage::Latest => format!("a sample of the latest rows. {OUTSIDE}"),
+            Coverage::Latest => "only a sample, the latest rows".into(),
         };
-        let description =
-            format!("The search by cosine similarity covers {compared}, from {scope}");
-        if self.unusable == 0 {
-            return description;
+        let mut text = format!(
+            "The search covers {scope}, and compares {} by cosine similarity.",
+            counted(self.images.len() as u64, "embedding")
+        );
+        if !matches!(coverage, Coverage::All) {
+            text += " Closer images may exist outside the sample.";
         }
-        format!(
-            "{description} It omits {} whose embedding is zero, is not finite, or differs in \
-             length.",
-            counted(self.unusable, "row")
-        )
+        if self.unusable > 0 {
+            text += &format!(
+                " The search omits {} whose embedding is zero, is not finite, or differs in \
+                 length.",
+                counted(self.unusable, "row")
+            );
+        }
+        text
     }
 
     fn neighbor(&self, index: usize, similarity: f32) -> Tile {
-        let line = Line::new("cosine", format!("{:.3}", similarity.clamp(-1.0, 1.0)));
+        let line = Line::new(&format!("{:.3}", similarity.clamp(-1.0, 1.0)), String::new());
         Tile::showing(self.images[index].clone(), Content::Values(vec![line]))
     }
 }

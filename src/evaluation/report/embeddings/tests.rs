@@ -7,15 +7,18 @@ use dlc_protocol::results::Row;
 use dlc_protocol::types::Rng;
 use dlc_table::Floats;
 
-use super::{row, summary};
 use crate::report;
+use crate::tests::summary;
 
 /// Builds a row for each vector, whose file is named after its position.
 fn rows_of(vectors: &[Vec<f32>]) -> Vec<Row> {
     Vec::from_iter(vectors.iter().enumerate().map(|(position, vector)| Row {
         file: position.to_string(),
         outcome: embedding::row(Floats::new(vector)),
-        ..row("-", "!")
+        index: position as u32,
+        truth: None,
+        kept: None,
+        identity: None,
     }))
 }
 
@@ -42,9 +45,8 @@ fn groups(html: &str, heading: &str) -> Vec<Group> {
     let mut groups = Vec::new();
     for group in section.split("class=\"neighbors\"").skip(1) {
         let figures = Vec::from_iter(group.split("<figure>").skip(1));
-        let others = figures[1..].iter().filter(|figure| figure.contains("cosine"));
-        let others =
-            others.map(|other| (file(other), after(other, "cosine</b> ").parse().unwrap()));
+        let others = figures[1..].iter().filter(|figure| !figure.contains("not comparable"));
+        let others = others.map(|other| (file(other), after(other, "<b>").parse().unwrap()));
         groups.push(Group { first: file(figures[0]), others: others.collect() });
     }
     groups
@@ -87,7 +89,7 @@ fn neighbors_and_pairs_equal_those_of_a_naive_search() {
         );
     };
     let html = render(rows_of(&vectors));
-    assert!(html.contains("600 embeddings, from all rows"));
+    assert!(html.contains("all rows, and compares 600 embeddings"));
 
     let images = groups(&html, "Nearest neighbors");
     assert!(images.iter().map(|group| group.first).eq((0..600).step_by(25)));
@@ -119,7 +121,7 @@ fn rows_without_a_direction_are_counted_and_are_nobodys_neighbor() {
     ]);
     rows[6].outcome = Outcome::Error("not an image".into());
     let html = render(rows.clone());
-    assert!(html.contains("2 embeddings, from all rows. It omits 5 rows"), "{html}");
+    assert!(html.contains("compares 2 embeddings") && html.contains("omits 5 rows"), "{html}");
     assert!(html.contains("6: not an image") && html.matches("not comparable").count() == 5);
     let images = groups(&html, "Nearest neighbors");
     assert_eq!(
@@ -136,10 +138,10 @@ fn rows_without_a_direction_are_counted_and_are_nobodys_neighbor() {
 #[test]
 fn the_sample_is_limited_in_rows_and_in_bytes() {
     let html = render(rows_of(&vec![vec![1.0]; 12_000]));
-    assert!(html.contains("10,000 embeddings, from a random sample of the 12,000 results"));
+    assert!(html.contains("random sample of the 12,000 results, and compares 10,000 embeddings"));
     assert!(groups(&html, "Nearest neighbors")[23].first > 11_000, "the sample spans the job");
     let html = render(rows_of(&vec![vec![1.0; 1_000_000]; 10]));
-    assert!(html.contains("8 embeddings, from a random sample of the 10 results"));
+    assert!(html.contains("random sample of the 10 results, and compares 8 embeddings"));
 }
 
 #[test]

@@ -29,7 +29,7 @@ done
 
 # The probe must not replace one of the user's.
 XDG_DATA_HOME=$work/data DLC_MODELS=$PWD "$BIN/dlc" --node private train flowers "$work/flowers" \
-    --model imagenet
+    --model imagenet --keep-crop
 
 {
     echo "# ResNet-50 with a linear head for five kinds of flowers. See resnet50.md."

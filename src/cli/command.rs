@@ -7,9 +7,10 @@ use dlc_client::jobs::request::parse_dataset;
 use dlc_protocol::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
-use crate::jobs::infer::{InferArguments, UsageError};
+use crate::jobs::infer::{InferArguments, UsageError, dataset};
 use crate::local::embed_text::EmbedTextArguments;
 use crate::local::predictor::PackArguments;
+use crate::models::train::ProbeOptions;
 use crate::syntax::{mistakes, retired};
 
 /// The sections of `help`, each with the name of its first command.
@@ -36,12 +37,16 @@ pub enum Command {
     Train {
         /// The model to publish or to train [default: publish lenet and resnet50]
         name: Option<String>,
-        /// Train a linear probe with one class for each subdirectory of FOLDER. Asks before it
-        /// replaces a model, unless standard input is empty
-        folder: Option<String>,
-        /// The model whose embeddings the probe classifies [default: facebook/dinov2-small]
-        #[arg(long, value_name = "BACKBONE", requires = "folder")]
-        model: Option<String>,
+        /// Train a linear probe on these labelled images
+        ///
+        /// DATASET is a directory with one subdirectory per class, or any other dataset of `infer`
+        /// that has true labels. The command asks before it replaces a model, unless standard input
+        /// is empty.
+        #[arg(value_parser = parse_dataset)]
+        dataset: Option<String>,
+        /// The options that need a dataset.
+        #[command(flatten)]
+        options: ProbeOptions,
     },
     /// Embed texts with CLIP or SigLIP, to search a table of images
     #[command(name = "embed-text")]
@@ -287,7 +292,7 @@ impl Command {
     /// Returns whether the command needs no existing cluster state, so that `dlc` can run it on a
     /// node that it starts just for this command.
     pub fn can_run_standalone(&self) -> bool {
-        matches!(self, Command::Models { .. } | Command::Train { folder: Some(_), .. })
+        matches!(self, Command::Models { .. } | Command::Train { dataset: Some(_), .. })
             || matches!(self, Command::Infer(infer) if infer.out.is_some() && !infer.detach)
     }
 
@@ -295,7 +300,7 @@ impl Command {
     /// for this command must be allowed to read there.
     pub fn dataset_root(&self) -> Option<String> {
         match self {
-            Command::Train { folder, .. } => folder.clone(),
+            Command::Train { dataset, .. } => dataset.as_deref().map(dataset::root),
             Command::Infer(infer) if self.can_run_standalone() => Some(infer.root()),
             _ => None,
         }

@@ -33,7 +33,7 @@ pub enum CommandError {
     /// A table cannot be written in the requested format.
     #[error(transparent)]
     Table(#[from] TableError),
-    /// The directory of `train` is not a usable dataset.
+    /// The dataset of `train` lacks classes or examples.
     #[error(transparent)]
     Examples(#[from] ExamplesError),
     /// A file of ground-truth boxes, against which a detector is evaluated, is unusable.

@@ -1,6 +1,6 @@
 //! The commands `train [MODEL]`, `models`, `models show` and `models remove`.
 //!
-//! Without a FOLDER, `train` trains nothing: it publishes weights that are trained already, and has
+//! Without a DATASET, `train` trains nothing: it publishes weights that are trained already, and has
 //! every node load them.
 
 pub(crate) mod train;

@@ -67,8 +67,8 @@ pub fn run(
         Command::DownloadData { dataset, dir } => datasets::download(client, dataset, dir),
         Command::Datasets => datasets::list(client),
 
-        Command::Train { name: Some(name), folder: Some(folder), model } => {
-            train_linear_probe(client, name, folder, model.as_deref(), caller)
+        Command::Train { name: Some(name), dataset: Some(dataset), options } => {
+            train_linear_probe(client, name, dataset, options, caller)
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
         Command::EmbedText(arguments) => arguments.run(),

@@ -6,7 +6,7 @@
 //! | [`metrics`] | accuracy, precision, recall and the confusion matrix |
 //! | [`classification`] | applies them to a job, and puts the result into words |
 //! | [`detection`] | COCO's mean average precision (mAP) |
-//! | [`report`] | the HTML page of `evaluate --report` and `infer --report` |
+//! | [`report`] | the HTML page of `--report`, in `evaluate`, `infer` and `train` |
 //! | [`tile`] | draws one row, for a report or for a job's page |
 //! | [`linear_probe`] | fits a linear probe to labelled embeddings, and validates it |
 //! | `spelling` | finds the label that a user has probably meant |

@@ -1,12 +1,12 @@
 //! Fits a linear probe to embeddings, and evaluates it on held-out images.
 //!
 //! Uses the dataset's test split if it has one, and stratified k-fold cross-validation otherwise.
+//! The training images are cross-validated in either case, to find their label errors.
 
 mod examples;
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_protocol::results::RowImage;
-use dlc_source::Split;
 use ndarray::Array2;
 
 pub use self::examples::{Example, Examples, ExamplesError};
@@ -14,7 +14,7 @@ use crate::job::EvaluationError;
 use crate::metrics::{Evaluation, Evaluator, Mistake, Prediction};
 
 /// Number of cross-validation folds. Each image is held out exactly once.
-pub const FOLDS: usize = 5;
+const FOLDS: usize = 5;
 /// An image is reported as mislabeled if another class gets a higher probability than this. On the
 /// flowers dataset, that flags 37 of 40 mislabeled images and 5 of the 760 others.
 const MISLABELED_THRESHOLD: f32 = 0.7;
@@ -24,13 +24,53 @@ pub fn fit(examples: &Examples) -> LinearHead {
     fit_to(examples, &Fold::given(examples).training)
 }
 
-/// Fits a head for each fold, and evaluates it on the held-out images.
+/// How well a linear probe classifies images on which it was not trained.
+pub struct Validation {
+    /// The metrics of the test split, or else of the cross-validation. Its mistakes have moved to
+    /// `suspects` and `other_mistakes`.
+    pub evaluation: Evaluation,
+    pub(crate) has_test_split: bool,
+    /// The images of all splits whose labels are probably wrong, most confident prediction first.
+    pub suspects: Vec<Mistake>,
+    /// The other misclassified images, in the same order.
+    pub(crate) other_mistakes: Vec<Mistake>,
+}
+
+impl Validation {
+    /// Formats the accuracy, and says on which images it was measured.
+    pub fn describe_accuracy(&self) -> String {
+        if self.has_test_split {
+            return self.evaluation.describe_accuracy("held-out image");
+        }
+        format!("{} in {FOLDS}-fold cross-validation", self.evaluation.describe_accuracy("image"))
+    }
+}
+
+/// Classifies each image with a head that was fitted without it.
 ///
 /// # Errors
 /// There are too many classes.
-pub fn validate(examples: &Examples) -> Result<Evaluation, EvaluationError> {
+pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
+    let given = Fold::given(examples);
+    let has_test_split = !given.held_out.is_empty();
+    let mut evaluation = evaluate(examples, folds(examples, &given.training))?;
+    let mut suspects = take_suspects(&mut evaluation);
+    let mut other_mistakes = std::mem::take(&mut evaluation.mistakes);
+    if has_test_split {
+        evaluation = evaluate(examples, vec![given])?;
+        suspects.extend(take_suspects(&mut evaluation));
+        other_mistakes.append(&mut evaluation.mistakes);
+    }
+    for mistakes in [&mut suspects, &mut other_mistakes] {
+        mistakes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
+    }
+    Ok(Validation { evaluation, has_test_split, suspects, other_mistakes })
+}
+
+/// Fits a head for each fold, and evaluates it on the held-out images.
+fn evaluate(examples: &Examples, folds: Vec<Fold>) -> Result<Evaluation, EvaluationError> {
     let mut evaluator = Evaluator::new(examples.images.len());
-    for Fold { held_out, training } in folds(examples) {
+    for Fold { held_out, training } in folds {
         let head = fit_to(examples, &training);
         let results = head.probabilities(&embeddings(examples, &held_out));
         for (image, probabilities) in held_out.into_iter().zip(results) {
@@ -57,14 +97,16 @@ fn embeddings(examples: &Examples, images: &[usize]) -> Array2<f32> {
     stack_rows(&rows).expect("all examples have the same dimension")
 }
 
-/// Returns the misclassified images whose label in the dataset is probably wrong, with the most
-/// confident prediction first.
-pub fn mislabeled(evaluation: &Evaluation) -> impl Iterator<Item = &Mistake> {
-    evaluation.mistakes.iter().filter(|mistake| {
+/// Removes the mistakes whose label in the dataset is probably wrong, and returns them.
+fn take_suspects(evaluation: &mut Evaluation) -> Vec<Mistake> {
+    let mistakes = std::mem::take(&mut evaluation.mistakes);
+    let (suspects, others) = mistakes.into_iter().partition(|mistake| {
         // Predictions for a class with low recall are no evidence of mislabeling.
         let class = evaluation.position(&mistake.truth).map(|index| &evaluation.classes[index]);
         mistake.confidence > MISLABELED_THRESHOLD && class.is_some_and(|class| class.recall() > 0.5)
-    })
+    });
+    evaluation.mistakes = others;
+    suspects
 }
 
 fn best(probabilities: &[f32]) -> usize {
@@ -74,6 +116,7 @@ fn best(probabilities: &[f32]) -> usize {
 }
 
 /// One round of training and evaluation, as indexes of images.
+#[derive(Clone, Default)]
 struct Fold {
     held_out: Vec<usize>,
     training: Vec<usize>,
@@ -81,32 +124,31 @@ struct Fold {
 
 impl Fold {
     /// Returns the dataset's own division into a test split and a training split.
-    fn given(Examples { images, .. }: &Examples) -> Fold {
-        Fold::new(images.len(), |image| images[image].split() == Split::Test)
-    }
-
-    fn new(images: usize, is_held_out: impl Fn(usize) -> bool) -> Fold {
-        let (held_out, training) = (0..images).partition(|image| is_held_out(*image));
+    fn given(Examples { images, test_split, .. }: &Examples) -> Fold {
+        let is_test = |image: &usize| test_split.contains(image);
+        let (held_out, training) = (0..images.len()).partition(is_test);
         Fold { held_out, training }
     }
 }
 
-fn folds(examples: &Examples) -> Vec<Fold> {
-    let Examples { classes, images } = examples;
-    let given = Fold::given(examples);
-    if !given.held_out.is_empty() {
-        return vec![given];
-    }
+/// Divides `images` for cross-validation.
+fn folds(examples: &Examples, images: &[usize]) -> Vec<Fold> {
+    let mut folds = vec![Fold::default(); FOLDS];
     // Stratify by dealing each class round-robin over the folds. Consecutive classes start at
     // different folds, which evens out the sizes of the folds.
-    let mut dealt: Vec<usize> = (0..classes.len()).collect();
-    let mut folds = Vec::with_capacity(images.len());
-    for image in 0..images.len() {
-        let class = examples.class_of(image);
+    let mut dealt: Vec<usize> = (0..examples.classes.len()).collect();
+    for image in images {
+        let class = examples.class_of(*image);
         dealt[class] += 1;
-        folds.push(dealt[class] % FOLDS);
+        for (number, fold) in folds.iter_mut().enumerate() {
+            if number == dealt[class] % FOLDS {
+                fold.held_out.push(*image);
+            } else {
+                fold.training.push(*image);
+            }
+        }
     }
-    (0..FOLDS).map(|fold| Fold::new(images.len(), |image| folds[image] == fold)).collect()
+    folds
 }
 
 #[cfg(test)]
@@ -130,7 +172,7 @@ mod tests {
                 images.push(Example { file, truth: class.to_string(), embedding });
             }
         }
-        validate(&Examples::new("pets", images, &Default::default()).unwrap()).unwrap()
+        validate(&Examples::new("pets", images, &Default::default()).unwrap()).unwrap().evaluation
     }
 
     #[test]
@@ -160,9 +202,8 @@ mod tests {
         add("confident", "cat", "dog", 0.9);
         add("unsure", "cat", "dog", 0.6);
         add("not learned", "dog", "cat", 0.9);
-        let evaluation = evaluator.finish();
-        let flagged: Vec<&str> =
-            mislabeled(&evaluation).map(|mistake| mistake.image.file.as_str()).collect();
+        let suspects = take_suspects(&mut evaluator.finish());
+        let flagged = Vec::from_iter(suspects.iter().map(|mistake| &mistake.image.file));
         assert_eq!(flagged, ["confident"]);
     }
 
@@ -170,5 +211,6 @@ mod tests {
     fn a_test_split_replaces_cross_validation() {
         let divided = report(&[30, 30], 2.0, |number| number < 7);
         assert_eq!(divided.labelled(), 14);
+        assert_eq!(report(&[30, 30], 2.0, |_| true).labelled(), 60, "there is no other split");
     }
 }

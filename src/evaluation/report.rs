@@ -4,6 +4,7 @@
 mod boxes;
 mod labels;
 mod page;
+mod probe;
 mod sample;
 
 use dlc_protocol::model::OutputKind;
@@ -13,6 +14,7 @@ pub use self::boxes::render_comparison;
 use self::labels::LabelSections;
 use self::page::Head;
 pub use self::page::SIGNATURE;
+pub use self::probe::render_probe;
 use crate::job::{EndedJob, incomplete_warning};
 use crate::{classification, detection};
 

@@ -29,7 +29,7 @@ impl EndedJob for Vec<Row> {
     }
 }
 
-fn summary(rows: usize) -> ResultSummary {
+pub(crate) fn summary(rows: usize) -> ResultSummary {
     let model = ModelKey::new(ModelName::new("pets").unwrap(), Digest::of(b""));
     ResultSummary {
         job: JobId(3),

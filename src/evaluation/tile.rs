@@ -16,7 +16,7 @@ use self::figure::Line;
 pub use self::figure::Palette;
 pub(crate) use self::figure::{Figure, Size, Thumbnail};
 use crate::detection::{DrawnBox, DrawnImage};
-use crate::metrics::Mistake;
+use crate::metrics::{Mistake, percent};
 
 /// The style sheet of tiles. It applies inside an element of the class `tiles`.
 pub const STYLE: &str = include_str!("web/tiles.css");
@@ -65,6 +65,13 @@ impl Tile {
         let ranking = vec![(mistake.label.clone(), mistake.confidence)];
         let truth = Some(mistake.truth.clone());
         Tile { image: mistake.image.clone(), content: Content::Labels { ranking, truth } }
+    }
+
+    /// Shows a mistake without calling the dataset's label true.
+    pub(crate) fn of_disagreement(Mistake { image, truth, label, confidence }: &Mistake) -> Tile {
+        let prediction = format!("{label} ({})", percent(f64::from(*confidence)));
+        let lines = vec![Line::new("labelled", truth.clone()), Line::new("predicted", prediction)];
+        Tile { image: image.clone(), content: Content::Values(lines) }
     }
 
     pub(crate) fn of_detections(drawn: &DrawnImage) -> Tile {

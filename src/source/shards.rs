@@ -22,6 +22,7 @@ mod page;
 pub(crate) mod parquet;
 mod partitions;
 mod reader;
+mod result_table;
 mod section;
 mod survey;
 #[cfg(test)]
@@ -40,6 +41,7 @@ pub use self::decompression::Decompressors;
 use self::error::ShardError;
 pub use self::page::ShardPage;
 use self::reader::SectionReader;
+pub use self::result_table::ResultTable;
 pub(crate) use self::section::FIRST_SECTION_BYTES;
 use self::section::{Content, Position, Section};
 pub(crate) use self::survey::resolve_selection;

@@ -218,6 +218,8 @@ fn any_model_can_be_the_backbone_of_a_probe() {
         assert_eq!(trained["accuracy"], 1.0, "{trained}");
         assert_eq!(labels(&cluster, probe), ["left", "right"]);
     }
+    let models = cluster.ok("n1", &["models"]);
+    assert!(!models.contains("-backbone-"), "the model without a crop is temporary: {models}");
     check_that_retraining_asks(&cluster);
     // On another cluster, the first use publishes each probe with its backbone.
     let cluster = Cluster::with_nodes(&dir.join("other"), 1);

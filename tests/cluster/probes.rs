@@ -1,9 +1,10 @@
-//! `train NAME FOLDER` and `infer --report` on a private node, and the hints for what 0.2 removed.
+//! `train NAME DATASET` and `infer --report` on a private node, and the hints for what 0.2 removed.
 
 use std::fs;
+use std::io::Cursor;
 use std::path::Path;
 
-use image::{Rgb, RgbImage};
+use image::{ImageFormat, Rgb, RgbImage};
 use serde_json::{Value, json};
 use test_support::onnx::columns;
 
@@ -76,6 +77,95 @@ fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     assert!(run(home, train, 1).contains("\"corrupt\" has 0 usable images"));
     write_class(&home.join("sides/unsorted"), 1, 5);
     assert!(run(home, train, 1).contains("mix splits and classes"));
+}
+
+/// Returns a wide PNG file that is bright only at its left or right edge, outside a center crop.
+fn wide_image(side: &str, shade: u8) -> Vec<u8> {
+    let bright = if side == "left" { 0..4 } else { 12..16 };
+    let image =
+        RgbImage::from_fn(16, 4, |x, _| Rgb([if bright.contains(&x) { shade } else { 9 }; 3]));
+    let mut file = Cursor::new(Vec::new());
+    image.write_to(&mut file, ImageFormat::Png).unwrap();
+    file.into_inner()
+}
+
+/// Writes a WebDataset with `count` wide images of each side. Only `wrong.png` is mislabelled.
+fn write_shard(path: &Path, count: u8) {
+    let mut shard = tar::Builder::new(fs::File::create(path).unwrap());
+    let mut add_sample = |key: &str, image: &[u8], label: &str| {
+        for (extension, content) in [("png", image), ("cls", label.as_bytes())] {
+            let mut header = tar::Header::new_ustar();
+            header.set_size(content.len() as u64);
+            shard.append_data(&mut header, format!("{key}.{extension}"), content).unwrap();
+        }
+    };
+    for side in ["left", "right"] {
+        for shade in 150..150 + count {
+            add_sample(&format!("{side}{shade}"), &wide_image(side, shade), side);
+        }
+    }
+    add_sample("wrong", &wide_image("left", 200), "right");
+    shard.finish().unwrap();
+}
+
+#[test]
+fn a_probe_sees_the_whole_images_of_shards_and_reports_their_label_errors() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    fs::write(home.join("columns.onnx"), columns(3, 4)).unwrap();
+    fs::create_dir_all(home.join("shards/data")).unwrap();
+    write_shard(&home.join("shards/data/train-0.tar"), 60);
+    write_shard(&home.join("shards/data/test-0.tar"), 2);
+    let train = |line: &str| -> Value {
+        let line = format!("--json train {line} --model columns.onnx");
+        serde_json::from_str(&run(home, &line, 0)).unwrap()
+    };
+    let whole = train("whole shards --report page.html");
+    assert_eq!([&whole["images"], &whole["accuracy"]], [126.0, 0.8]);
+    let report = fs::read_to_string(home.join("page.html")).unwrap();
+    assert!(report.contains("Suspected label errors: 2 images"), "{whole}");
+    for split in ["train", "test"] {
+        assert!(report.contains(&format!("<img alt=\"data/{split}-0.tar/wrong.png\"")), "{split}");
+    }
+
+    // A saved probe keeps its preprocessing, as do the cropping probes of release 0.3.
+    let cropped = train("cropped shards/data/train-*.tar --keep-crop");
+    assert!(cropped["accuracy"].as_f64().unwrap() < 0.6, "{cropped}");
+    fs::write(home.join("left.png"), wide_image("left", 170)).unwrap();
+    fs::write(home.join("right.png"), wide_image("right", 170)).unwrap();
+    let rows = run(home, "infer whole ./*.png --out -", 0);
+    assert!(rows.contains("left.png,left,") && rows.contains("right.png,right,"), "{rows}");
+    assert!(!run(home, "models show cropped", 0).contains("resize = [4, 4]"));
+}
+
+#[test]
+fn a_table_of_results_is_no_dataset_but_a_list_is() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    fs::write(home.join("columns.onnx"), columns(3, 4)).unwrap();
+    write_class(&home.join("sides/left"), 0, 5);
+    write_class(&home.join("sides/right"), 3, 5);
+    for table in ["table/", "rows.parquet", "rows.jsonl", "rows.csv"] {
+        run(home, &format!("infer columns.onnx sides --out {table}"), 0);
+        for command in [format!("infer lenet {table} --out -"), format!("train mine {table}")] {
+            let error = run(home, &command, 1);
+            assert!(error.contains(&format!("{table} is a table of results")), "{error}");
+        }
+    }
+
+    // Beside its images, a table is a usable list. But its labels may be predictions.
+    fs::rename(home.join("rows.csv"), home.join("sides/rows.csv")).unwrap();
+    run(home, "infer columns.onnx sides/rows.csv --out -", 0);
+    assert!(run(home, "train mine sides/rows.csv", 1).contains("and not predictions"));
+    run(home, "train mine sides/rows.csv --column file --model columns.onnx", 0);
+
+    let mut list = String::from("file,label\n");
+    for shade in 150..155 {
+        list += &format!("sides/left/{shade}.png,a\nsides/right/{shade}.png,b\n");
+    }
+    fs::write(home.join("list.csv"), list).unwrap();
+    let trained = run(home, "train listed list.csv --model columns.onnx", 0);
+    assert!(trained.contains("100.00 % (10 of 10 images)"), "{trained}");
 }
 
 #[test]

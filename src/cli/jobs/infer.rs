@@ -95,8 +95,7 @@ pub struct InferArguments {
 impl InferArguments {
     /// Returns the directory or the S3 address that contains the dataset, if the dataset is a path.
     pub(crate) fn root(&self) -> String {
-        let name = &self.request.dataset;
-        if name == dataset::STDIN { ".".into() } else { dataset::split(name).0 }
+        dataset::root(&self.request.dataset)
     }
 
     /// Returns the absolute path or the S3 address of `--out DIR/`, or `None` for any other output.

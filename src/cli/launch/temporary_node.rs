@@ -348,6 +348,9 @@ fn node_command(program: &Path, cluster: &Cluster, served: &command::Command) ->
         command.args(infer.device.iter().flat_map(|device| ["--device", device]));
         command.args(infer.share.iter().flat_map(|url| ["--share", url]));
     }
+    if let command::Command::Train { options, .. } = served {
+        command.args(options.share.iter().flat_map(|url| ["--share", url]));
+    }
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("DLC_") && !INHERITED_VARIABLES.contains(&text.as_ref()) {

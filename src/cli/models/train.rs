@@ -1,110 +1,164 @@
-//! `train NAME FOLDER`: a linear probe with one class for each subdirectory of FOLDER.
+//! `train NAME DATASET`: a linear probe with one class for each true label of DATASET.
 //!
 //! An ordinary job computes the backbone's embeddings of all images. The client then fits a linear
 //! head to them, which takes seconds, and publishes it with the backbone's weights as the model
 //! NAME.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
-use dlc_client::registry::linear_probes::{find_backbone, is_taken, publish};
+use dlc_client::registry::linear_probes::{Backbone, find_backbone, is_taken};
 use dlc_client::registry::saved_linear_probes;
 use dlc_client::{Client, ClientError, ErrorKind};
-use dlc_evaluation::linear_probe::{self, Example, Examples, FOLDS, mislabeled};
-use dlc_evaluation::metrics::Evaluation;
+use dlc_evaluation::linear_probe::{self, Example, Examples, Validation};
+use dlc_evaluation::report::render_probe;
 use dlc_model::postprocess::{OutputRequest, embedding};
-use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::source::selection::Selection;
+use dlc_protocol::source::selection::{Format, Selection};
 use dlc_protocol::types::{FileName, JobId, ModelName};
-use dlc_source::{Entry, EntryKind, Labels, Root, Split};
+use dlc_source::{Entry, EntryKind, Labels, ResultTable, Root, Source};
 use dlc_util::terminal::{self, counted, notice};
 use serde_json::{Value, json};
 
 use crate::error::Failure;
 use crate::jobs::evaluate::{class_json, mistake_json, text};
+use crate::jobs::infer::UsageError;
 use crate::jobs::infer::dataset::{self, Dataset, LocalDatasetError};
 use crate::jobs::wait;
 use crate::output::precision::Suggestion;
+use crate::output::report::{ReportFile, StoredJob};
+use crate::syntax::arguments;
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files};
 
-/// Trains a linear probe on the embeddings of `backbone`, or of DINOv2 by default. Evaluates the
-/// probe, and stores it in the cluster as the model `name`.
+/// The options of `train NAME DATASET`.
+#[derive(Clone, Debug, PartialEq, clap::Args)]
+#[group(requires = "dataset")]
+pub struct ProbeOptions {
+    /// The model whose embeddings the probe classifies [default: facebook/dinov2-small]
+    #[arg(long, value_name = "BACKBONE")]
+    model: Option<String>,
+    /// Also write a page that shows the suspected label errors
+    #[arg(long, value_name = "PAGE.html")]
+    report: Option<String>,
+    /// The column that has the images or their addresses
+    #[arg(long, value_name = "NAME")]
+    column: Option<String>,
+    /// Let a list name URLs that begin like this, as in `infer`
+    #[arg(long, value_name = "URL", value_parser = arguments::url_prefix)]
+    pub(crate) share: Vec<String>,
+    /// Keep the backbone's crop, so that `make train-resnet50` reproduces the built-in model
+    #[arg(long, hide = true)]
+    keep_crop: bool,
+}
+
+/// Trains a linear probe on the embeddings of a backbone. Evaluates the probe, and stores it in the
+/// cluster as the model `name`.
 ///
 /// # Errors
 /// The name is invalid or taken, the user declines to replace a linear probe, there are too few
-/// examples, or inference or publishing fails.
+/// examples, or inference, publishing or the report fails.
 pub(crate) fn train_linear_probe(
     client: &mut Client,
     name: &str,
-    folder: &str,
-    backbone: Option<&str>,
+    dataset: &str,
+    options: &ProbeOptions,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let name = &ModelName::for_user_model(name)?;
-    if caller.node == NodeKind::Temporary {
+    match caller.node {
         // The node ends with this command, so only the copy of the linear probe in the user's data
         // directory will remain.
-        saved_linear_probes::check_writable()?;
+        NodeKind::Temporary => saved_linear_probes::check_writable()?,
+        NodeKind::Lasting if options.share.is_empty() => {}
+        NodeKind::Lasting => return Err(UsageError::ShareOfCluster.into()),
     }
+    let report = options.report.as_deref().map(ReportFile::open).transpose()?;
+    let selection = Selection { column: options.column.clone(), ..Selection::default() };
     // The classes that must still have examples once the images are embedded.
-    let mut expected = BTreeSet::new();
-    let mut path = PathBuf::from(folder);
-    if path.is_dir() {
-        // Unusable classes are refused before the job, which can take hours.
-        let Examples { classes, .. } = Examples::new(folder, list_examples(&path)?, &expected)?;
-        notice(&format!("{} classes: {}", classes.len(), classes.join(", ")));
-        expected.extend(classes);
-        // Without `./`, an uploaded dataset of the same name would take precedence.
-        path = Path::new(".").join(folder);
+    let mut expected = check_local_dataset(dataset, &selection)?;
+    let inputs = resolve(client, dataset, selection, caller.node)?;
+    let mut backbone = find_backbone(client, name, options.model.as_deref())?;
+    if !options.keep_crop {
+        backbone.remove_crop();
     }
-    let dataset =
-        dataset::resolve(client, &path.to_string_lossy(), Selection::default(), None, caller.node)?;
-    let backbone = find_backbone(client, name, backbone)?;
     if is_taken(client, name)? {
         confirm_replacement(name, caller.prompt)?;
     }
     let started = Instant::now();
-    let job = embed(client, &backbone, dataset, caller.node)?;
+    let job = submit(client, name, &backbone, inputs, options)?;
+    await_job(client, job, caller.node)?;
+    let mut summary = jobs::results(client, job)?.summary;
     let images = read_examples(client, job, &mut expected)?;
     // The embeddings are an intermediate result, which would otherwise stay replicated in SDFS.
     files::delete(client, &FileName::for_job_results(job))?;
-    let examples = Examples::new(folder, images, &expected)?;
-    let evaluation = linear_probe::validate(&examples)?;
-    publish(
-        client,
-        name,
-        folder,
-        backbone,
-        examples.classes.clone(),
-        linear_probe::fit(&examples),
-    )?;
-    describe(name, &examples, evaluation, started.elapsed().as_secs_f64())
+    let examples = Examples::new(dataset, images, &expected)?;
+    let validation = linear_probe::validate(&examples)?;
+    let head = linear_probe::fit(&examples);
+    let probe = backbone.publish_probe(client, name, dataset, examples.classes.clone(), head)?;
+    let seconds = started.elapsed().as_secs_f64();
+    if let Some(report) = report {
+        // The report is about the probe, and not about its backbone.
+        summary.spec.model = probe.model.key();
+        let summary = &summary;
+        report.write(&render_probe(&mut StoredJob { client, summary }, summary, &validation))?;
+    }
+    describe(name, &examples, &validation, seconds)
+}
+
+/// Refuses a local `dataset` that is unfit for training, before the job, which can take hours.
+/// Returns the classes of a directory of images. Only the job finds the classes of other datasets.
+fn check_local_dataset(
+    dataset: &str,
+    selection: &Selection,
+) -> Result<BTreeSet<String>, CommandError> {
+    match dataset::find_result_table(dataset, selection) {
+        Some(ResultTable::WithImages) => return Err(TableError::Predictions(dataset.into()).into()),
+        Some(ResultTable::WithoutImages) => return Err(TableError::NoImages(dataset.into()).into()),
+        None => {}
+    }
+    let Some(images) = list_examples(dataset.as_ref())? else { return Ok(BTreeSet::new()) };
+    let Examples { classes, .. } = Examples::new(dataset, images, &BTreeSet::new())?;
+    notice(&format!("{} classes: {}", classes.len(), classes.join(", ")));
+    Ok(classes.into_iter().collect())
+}
+
+/// Resolves `dataset` like `infer`, except that a local directory takes precedence over an uploaded
+/// dataset of the same name.
+fn resolve(
+    client: &mut Client,
+    dataset: &str,
+    selection: Selection,
+    node: NodeKind,
+) -> Result<Dataset, CommandError> {
+    let path = Path::new(".").join(dataset);
+    let dataset = if path.is_dir() { path.to_string_lossy() } else { dataset.into() };
+    dataset::resolve(client, &dataset, selection, None, node)
 }
 
 fn describe(
     name: &ModelName,
     Examples { classes, images, .. }: &Examples,
-    evaluation: Evaluation,
+    validation: &Validation,
     seconds: f64,
 ) -> Result<CommandOutput, CommandError> {
-    let accuracy = if images.iter().any(|image| image.split() == Split::Test) {
-        evaluation.describe_accuracy("held-out image")
-    } else {
-        format!("{} in {FOLDS}-fold cross-validation", evaluation.describe_accuracy("image"))
-    };
-    let mut lines = vec![format!("{name} is ready. {accuracy}"), text::class_table(&evaluation)];
-    lines.extend(text::mistakes("Probably mislabeled", mislabeled(&evaluation)));
+    let Validation { evaluation, suspects, .. } = validation;
+    let headline = format!("{name} is ready. {}", validation.describe_accuracy());
+    let mut lines = vec![headline, text::class_table(evaluation)];
+    lines.extend(text::mistakes("Probably mislabeled", suspects));
+    if let omitted @ 1.. = suspects.len().saturating_sub(text::MISTAKES_SHOWN_MAX) {
+        let omitted = counted(omitted as u64, "more image");
+        lines.push(format!("  and {omitted}, which --report PAGE.html shows, and --json lists"));
+    }
     lines.push(format!(
         "Training took {seconds:.0} s. Use it with `infer {name} DATASET --out FILE`"
     ));
-    let mut json = evaluation_json(&evaluation);
+    let mut json = validation_json(validation);
     json["model"] = json!(name);
     json["labels"] = json!(classes);
     json["images"] = json!(images.len());
@@ -113,8 +167,13 @@ fn describe(
 }
 
 /// Lists the labelled images in `folder`, with empty embeddings, so that their classes can be
-/// checked before the job runs.
-fn list_examples(folder: &Path) -> Result<Vec<Example>, LocalDatasetError> {
+/// checked before the job runs. Returns `None` unless `folder` is a directory of images.
+fn list_examples(folder: &Path) -> Result<Option<Vec<Example>>, LocalDatasetError> {
+    if !folder.is_dir()
+        || Source::local(folder, Selection::default())?.detect_format()?.format() != Format::Images
+    {
+        return Ok(None);
+    }
     let labels = Labels::load(Arc::new(Root::local(folder)?))?;
     let mut examples = Vec::new();
     for entry in dlc_source::local_images(folder)? {
@@ -126,31 +185,37 @@ fn list_examples(folder: &Path) -> Result<Vec<Example>, LocalDatasetError> {
             examples.push(Example { file, truth, embedding: Vec::new() });
         }
     }
-    Ok(examples)
+    Ok(Some(examples))
 }
 
-/// Runs the job that computes the embeddings, to its end.
-fn embed(
+/// Submits the job that computes the embeddings for the linear probe `name`.
+fn submit(
     client: &mut Client,
-    backbone: &PublishedModel,
+    name: &ModelName,
+    backbone: &Backbone,
     dataset: Dataset,
-    node: NodeKind,
-) -> Result<JobId, CommandError> {
+    options: &ProbeOptions,
+) -> Result<JobId, ClientError> {
     // Train on unit vectors, because nodes normalize an embedding before they apply the head.
     let task = Some(OutputKind::Embedding);
     let request = OutputRequest { task, normalize: true, ..OutputRequest::default() };
-    let spec = JobSpec::new(backbone.model.key(), &dataset.name);
-    let mut prepared = PreparedJob::new(client, backbone, spec, &request, None)?;
-    // If no node can read the images in place, they are uploaded with the job.
-    prepared.unshared = dataset.unshared;
-    let job = prepared.submit(client)?;
+    backbone.with_model(client, name, |client, model| {
+        let column = options.column.clone();
+        let spec = JobSpec { column, ..JobSpec::new(model.model.key(), &dataset.name) };
+        let mut prepared = PreparedJob::new(client, model, spec, &request, None)?;
+        // If no node can read the images in place, they are uploaded with the job.
+        prepared.unshared = dataset.unshared;
+        prepared.submit(client)
+    })
+}
+
+fn await_job(client: &mut Client, job: JobId, node: NodeKind) -> Result<(), CommandError> {
     let ended = wait::follow(client, job, node, Suggestion::None);
     if let Err(CommandError::Client(ClientError::Interrupted)) = ended {
         // Cancel the job, because nobody would read its rows.
         client.change(JobCommand::Control { job, control: JobControl::Cancel })?;
     }
-    wait::check_completed(&ended?)?;
-    Ok(job)
+    wait::check_completed(&ended?)
 }
 
 /// Returns the labelled results of `job`, and adds the classes of its error rows to `expected`, the
@@ -166,6 +231,7 @@ fn read_examples(
     let mut unlabelled = 0;
     for row in results.rows {
         let Row { file, truth, outcome, .. } = row?;
+        let truth = truth.filter(|truth| !truth.trim().is_empty());
         match (truth, embedding::of_row(&outcome)) {
             (Some(truth), Ok(embedding)) => examples.push(Example { file, truth, embedding }),
             (None, Ok(_)) => unlabelled += 1,
@@ -176,6 +242,8 @@ fn read_examples(
     if unlabelled > 0 {
         notice(&format!("skipped {} without a class", counted(unlabelled, "image")));
     }
+    // The rows of shards come in no fixed order, on which the folds must not depend.
+    examples.sort_by(|a, b| a.file.cmp(&b.file));
     Ok(examples)
 }
 
@@ -198,7 +266,7 @@ fn confirm_replacement(
     }
 }
 
-fn evaluation_json(evaluation: &Evaluation) -> Value {
+fn validation_json(Validation { evaluation, suspects, .. }: &Validation) -> Value {
     let classes = evaluation.classes.iter().map(|class| {
         let mut json = class_json(class);
         json["images"] = json!(class.support);
@@ -208,8 +276,30 @@ fn evaluation_json(evaluation: &Evaluation) -> Value {
     json!({
         "accuracy": evaluation.accuracy(),
         "classes": classes.collect::<Value>(),
-        "doubtful": mislabeled(evaluation).map(mistake_json).collect::<Value>(),
+        "doubtful": suspects.iter().map(mistake_json).collect::<Value>(),
     })
+}
+
+/// The dataset is a table of results.
+#[derive(Debug, thiserror::Error)]
+enum TableError {
+    #[error(
+        "{0} is a table of results, but `train` needs images with their true labels: name the \
+         labelled dataset, such as a directory with one subdirectory per class"
+    )]
+    NoImages(String),
+    #[error(
+        "{0} is a table of results, but `train` needs true labels, and not predictions: name the \
+         labelled dataset. If the table's column `label` is correct, name its column of images, as \
+         in `--column file`"
+    )]
+    Predictions(String),
+}
+
+impl Failure for TableError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
 }
 
 /// The user declined to replace this model.

@@ -1,4 +1,4 @@
-//! `--report PAGE.html`, of both `infer` and `evaluate`.
+//! `--report PAGE.html`, of `infer`, `evaluate` and `train`.
 
 use std::io::{Read as _, Write as _};
 

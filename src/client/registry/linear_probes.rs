@@ -2,14 +2,18 @@
 //!
 //! The head is part of the [manifest](dlc_model::manifest), so a linear probe shares the weights
 //! file of its backbone.
+//!
+//! Most backbones crop the center of an image, and so miss a subject at its side. A new probe
+//! stretches the whole image instead. Its manifest records that, like any other preprocessing.
 
 use dlc_import::ImportError;
 use dlc_model::linear::LinearHead;
-use dlc_model::manifest::Manifest;
+use dlc_model::manifest::{InputSpec, Manifest, Resize};
 use dlc_model::postprocess::{self, OutputRequest};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::{ModelOrigin, OutputKind};
-use dlc_protocol::types::ModelName;
+use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::types::{Digest, ModelName};
 
 use super::stored::ModelContent;
 use super::{IMAGENET, IfTaken, RegistryError, saved_linear_probes};
@@ -20,6 +24,14 @@ use crate::{Client, ClientError};
 /// 93 % accuracy on the flowers dataset, where [`IMAGENET`] reaches 78 %.
 const DEFAULT_BACKBONE: &str = "facebook/dinov2-small";
 
+/// The model whose embeddings a new linear probe classifies.
+pub struct Backbone {
+    published: PublishedModel,
+    manifest: Manifest,
+    /// The probe's preprocessing, which may differ from the preprocessing in `manifest`.
+    input: InputSpec,
+}
+
 /// Finds the backbone for a new linear probe `name`: the model that `backbone` names, or DINOv2. If
 /// that model is itself a probe, the new probe shares its backbone.
 ///
@@ -29,7 +41,7 @@ pub fn find_backbone(
     client: &mut Client,
     name: &ModelName,
     backbone: Option<&str>,
-) -> Result<PublishedModel, ClientError> {
+) -> Result<Backbone, ClientError> {
     let found = match find_embedding_model(client, backbone.unwrap_or(DEFAULT_BACKBONE)) {
         Err(ClientError::Import(ImportError::Download(cause))) if backbone.is_none() => {
             return Err(LinearProbeError::NoDefaultBackbone(cause.to_string()).into());
@@ -43,7 +55,8 @@ pub fn find_backbone(
     if super::published(client)?.iter().any(is_conflict) {
         return Err(LinearProbeError::NameTaken(name.clone()).into());
     }
-    Ok(found)
+    let manifest = super::read_manifest(client, &found)?;
+    Ok(Backbone { published: found, input: manifest.input.clone(), manifest })
 }
 
 /// Resolves the model `name`, and checks that it can produce embeddings.
@@ -73,37 +86,92 @@ pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientErr
     Ok(is_saved || super::published(client)?.iter().any(|entry| entry.model.name == *name))
 }
 
-/// Stores `backbone` with a new `head` for these `labels` in the cluster, as the model `name`. Also
-/// saves the head in this user's data directory.
-///
-/// `trained_on` names the training dataset, and is only shown to users.
-///
-/// # Errors
-/// The model fails its warm-up, or cannot be stored.
-pub fn publish(
-    client: &mut Client,
-    name: &ModelName,
-    trained_on: &str,
-    backbone: PublishedModel,
-    labels: Vec<String>,
-    head: LinearHead,
-) -> Result<(), ClientError> {
-    let original = super::read_manifest(client, &backbone)?;
-    let manifest = Manifest {
-        name: name.clone(),
-        digest: Some(backbone.weights.blob.digest.to_string()),
-        backbone: original.backbone.or_else(|| Some(reference(&backbone).into())),
-        task: OutputKind::Classification,
-        labels,
-        head: Some(head),
-        text_encoder: None,
-        ..original
-    };
-    let origin = ModelOrigin::LinearProbe { trained_on: Some(trained_on.into()) };
-    let weights = ModelContent::Stored(backbone.weights);
-    super::publish(client, &manifest, weights, origin, IfTaken::Replace)?;
-    saved_linear_probes::save(&manifest);
-    Ok(())
+impl Backbone {
+    /// Replaces a crop by stretching the whole image to the backbone's size. A preprocessing that
+    /// pads, stretches, or has no fixed size stays as it is.
+    pub fn remove_crop(&mut self) {
+        let input = &self.manifest.input;
+        if !postprocess::crops_edges(&self.manifest) || input.has_variable_size() {
+            return;
+        }
+        let scaling = input.steps().iter().rev().find_map(|step| step.resize);
+        self.input = InputSpec {
+            resize: Some(Resize::Exact([input.height, input.width])),
+            filter: scaling.unwrap_or_default().filter,
+            ..input.with_steps(Vec::new())
+        };
+    }
+
+    /// Calls `submit` with a published model that computes the embeddings for the linear probe
+    /// `name`. If the preprocessing has changed, that model is published only during the call. A
+    /// job keeps its model even after the model has been removed.
+    ///
+    /// # Errors
+    /// The model fails its warm-up or cannot be stored, or `submit` fails.
+    pub fn with_model<T>(
+        &self,
+        client: &mut Client,
+        name: &ModelName,
+        submit: impl FnOnce(&mut Client, &PublishedModel) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        if self.input == self.manifest.input {
+            return submit(client, &self.published);
+        }
+        // The digest keeps the name from belonging to a user's model.
+        let digest = Digest::of(&self.manifest_for(name).to_bytes()).to_string();
+        let temporary = ModelName::new(&format!("{:.40}-backbone-{digest:.8}", name.as_str()))?;
+        let model = self.publish(client, &self.manifest_for(&temporary), None)?;
+        let result = submit(client, &model);
+        // If this fails, `models` lists the model until it is removed by hand.
+        let _ = client.change(JobCommand::RemoveModel(temporary));
+        result
+    }
+
+    /// Stores the backbone with a new `head` for these `labels` in the cluster, as the model
+    /// `name`. Also saves the head in this user's data directory.
+    ///
+    /// `trained_on` names the training dataset, and is only shown to users.
+    ///
+    /// # Errors
+    /// The model fails its warm-up, or cannot be stored.
+    pub fn publish_probe(
+        &self,
+        client: &mut Client,
+        name: &ModelName,
+        trained_on: &str,
+        labels: Vec<String>,
+        head: LinearHead,
+    ) -> Result<PublishedModel, ClientError> {
+        let task = OutputKind::Classification;
+        let manifest = Manifest { task, labels, head: Some(head), ..self.manifest_for(name) };
+        let probe = self.publish(client, &manifest, Some(trained_on.into()))?;
+        saved_linear_probes::save(&manifest);
+        Ok(probe)
+    }
+
+    /// Returns the manifest of the linear probe `name`, except for its head.
+    fn manifest_for(&self, name: &ModelName) -> Manifest {
+        let original = self.manifest.clone();
+        Manifest {
+            name: name.clone(),
+            digest: Some(self.published.weights.blob.digest.to_string()),
+            backbone: original.backbone.or_else(|| Some(reference(&self.published).into())),
+            input: self.input.clone(),
+            text_encoder: None,
+            ..original
+        }
+    }
+
+    fn publish(
+        &self,
+        client: &mut Client,
+        manifest: &Manifest,
+        trained_on: Option<String>,
+    ) -> Result<PublishedModel, ClientError> {
+        let weights = ModelContent::Stored(self.published.weights.clone());
+        let origin = ModelOrigin::LinearProbe { trained_on };
+        super::publish(client, manifest, weights, origin, IfTaken::Replace)
+    }
 }
 
 /// Returns the `--model` argument that resolves to this model on a cluster that lacks it.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_model::manifest::{InvalidLabel, check_label};
+use dlc_protocol::source::selection::Format;
 use dlc_source::Split;
 use dlc_util::terminal::counted;
 
@@ -25,13 +26,15 @@ enum Problem {
     #[error(transparent)]
     Label(#[from] InvalidLabel),
     #[error(
-        "its classes are {0:?}, but at least 2 are needed: name a directory with one subdirectory \
-         per class"
+        "none of its images has a true label: use one subdirectory per class, a labels.csv, a \
+         column `label` in Parquet files or lists, or `.cls` members in tar shards"
     )]
-    TooFewClasses(Vec<String>),
+    NoLabels,
+    #[error("its only class is {0:?}, but at least 2 are needed: add images of another class")]
+    OneClass(String),
     #[error(
         "the class {class:?} has {} for training, but at least {IMAGES_MIN} are needed: add some, \
-         or remove its directory",
+         or remove the class",
         counted(*.count, "usable image")
     )]
     TooFewImages { class: String, count: u64 },
@@ -52,8 +55,12 @@ pub struct Example {
 }
 
 impl Example {
-    /// Returns the image's split, training or test, from the name of its top-level directory.
-    pub fn split(&self) -> Split {
+    /// Returns the image's split, training or test. The path of its shard decides, as in
+    /// `data/test-00000.parquet#7`, or else the name of its top-level directory.
+    fn split(&self) -> Split {
+        if let Some(shard) = self.shard() {
+            return shard.rsplit('/').find_map(Split::of).unwrap_or(Split::Training);
+        }
         match self.file.split_once('/') {
             // A directory that names the class is not a split, even with a name such as "test
             // tube".
@@ -61,15 +68,22 @@ impl Example {
             _ => Split::Training,
         }
     }
+
+    /// Returns the path of the image's shard, if `file` is `SHARD/MEMBER` or `SHARD#ROW`.
+    fn shard(&self) -> Option<&str> {
+        let mut paths = self.file.match_indices(['/', '#']).map(|(end, _)| &self.file[..end]);
+        paths.find(|path| matches!(Format::of(path), Format::Tar | Format::Parquet))
+    }
 }
 
 /// Labelled images that have been checked to be sufficient for training a linear probe.
-#[non_exhaustive]
 pub struct Examples {
     /// The distinct true labels, sorted.
     pub classes: Vec<String>,
     /// The labelled images. All their embeddings have the same length.
     pub images: Vec<Example>,
+    /// The indexes of the images on which the probe is not trained.
+    pub(super) test_split: BTreeSet<usize>,
 }
 
 impl Examples {
@@ -83,8 +97,9 @@ impl Examples {
         images: Vec<Example>,
         expected: &BTreeSet<String>,
     ) -> Result<Examples, ExamplesError> {
-        match find_classes(&images, expected) {
-            Ok(classes) => Ok(Examples { classes, images }),
+        let test_split = find_test_split(&images);
+        match find_classes(&images, &test_split, expected) {
+            Ok(classes) => Ok(Examples { classes, images, test_split }),
             Err(problem) => Err(ExamplesError { dataset: dataset.into(), problem }),
         }
     }
@@ -95,15 +110,29 @@ impl Examples {
     }
 }
 
-fn find_classes(images: &[Example], expected: &BTreeSet<String>) -> Result<Vec<String>, Problem> {
+/// Returns no images if the dataset has only a test split, such as `val.parquet`, because the user
+/// then means to train on that split.
+fn find_test_split(images: &[Example]) -> BTreeSet<usize> {
+    let is_test = |index: &usize| images[*index].split() == Split::Test;
+    let test_split = BTreeSet::from_iter((0..images.len()).filter(is_test));
+    if test_split.len() == images.len() { BTreeSet::new() } else { test_split }
+}
+
+fn find_classes(
+    images: &[Example],
+    test_split: &BTreeSet<usize>,
+    expected: &BTreeSet<String>,
+) -> Result<Vec<String>, Problem> {
     let mut counts: BTreeMap<&str, u64> =
         expected.iter().map(|class| (class.as_str(), 0)).collect();
-    for image in images {
-        *counts.entry(&image.truth).or_default() += u64::from(image.split() == Split::Training);
+    for (index, image) in images.iter().enumerate() {
+        *counts.entry(&image.truth).or_default() += u64::from(!test_split.contains(&index));
     }
     let classes = Vec::from_iter(counts.keys().map(|class| class.to_string()));
-    if classes.len() < 2 {
-        return Err(Problem::TooFewClasses(classes));
+    match &classes[..] {
+        [] => return Err(Problem::NoLabels),
+        [class] => return Err(Problem::OneClass(class.clone())),
+        _ => {}
     }
     // If the dataset has a top-level directory that is not a split, such as `unsorted/`, then all
     // top-level directories become class labels, including `train/` and `test/`. Refuse that
@@ -127,4 +156,24 @@ fn find_classes(images: &[Example], expected: &BTreeSet<String>) -> Result<Vec<S
         return Err(Problem::Dimensions);
     }
     Ok(classes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_of_a_shard_names_its_split() {
+        for (file, split) in [
+            ("data/test-00000-of-00001.parquet#7", Split::Test),
+            ("default/validation/0000.parquet#7.1", Split::Test),
+            ("shards/val-000.tar.gz/a.jpg", Split::Test),
+            ("test-run/train-000.tar/test/a.jpg", Split::Training),
+            ("photos.parquet#7", Split::Training),
+            ("cat/test#1.jpg", Split::Training),
+        ] {
+            let example = Example { file: file.into(), truth: "cat".into(), embedding: Vec::new() };
+            assert_eq!(example.split(), split, "{file}");
+        }
+    }
 }

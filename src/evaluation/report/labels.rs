@@ -19,7 +19,7 @@ const MATRIX_CLASSES_MAX: usize = 30;
 #[template(path = "labels.html")]
 pub(super) struct LabelSections<'a> {
     matrix: Vec<MatrixRow<'a>>,
-    mistakes: Vec<Figure>,
+    mistakes: Option<Vec<Figure>>,
     classes: &'a [Class],
 }
 
@@ -29,8 +29,12 @@ impl HtmlSafe for LabelSections<'_> {}
 impl<'a> LabelSections<'a> {
     pub(super) fn new(job: &mut impl EndedJob, evaluation: &'a Evaluation) -> LabelSections<'a> {
         let tiles = Vec::from_iter(evaluation.mistakes.iter().map(Tile::of_mistake));
-        let mistakes = page::draw(job, &tiles, Size::Small);
-        LabelSections { matrix: matrix(evaluation), mistakes, classes: &evaluation.classes }
+        let mistakes = Some(page::draw(job, &tiles, Size::Small));
+        LabelSections { mistakes, ..LabelSections::without_mistakes(evaluation) }
+    }
+
+    pub(super) fn without_mistakes(evaluation: &'a Evaluation) -> LabelSections<'a> {
+        LabelSections { matrix: matrix(evaluation), mistakes: None, classes: &evaluation.classes }
     }
 
     fn class_count(&self) -> HumanCount {

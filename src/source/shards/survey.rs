@@ -74,7 +74,7 @@ pub(crate) fn resolve_selection(
 
 /// Checks `selection` against the one shard `file`. Returns it with the input column filled in, and
 /// the kept columns that this shard lacks.
-fn resolve(
+pub(super) fn resolve(
     source: &Source,
     file: &FilePart,
     selection: &Selection,

@@ -8,7 +8,7 @@ use crate::output::tables;
 
 /// Maximum number of classes in the table and in the confusion matrix.
 const CLASSES_SHOWN_MAX: usize = 20;
-const MISTAKES_SHOWN_MAX: usize = 10;
+pub(crate) const MISTAKES_SHOWN_MAX: usize = 10;
 /// Maximum length of a label in a table, in characters. Longer labels are truncated.
 pub(super) const LABEL_CHARS_MAX: usize = 20;
 

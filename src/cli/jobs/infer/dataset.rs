@@ -1,5 +1,5 @@
-//! Resolves the DATASET of `infer`, and checks it before the model is prepared. The first of these
-//! interpretations that applies wins:
+//! Resolves the DATASET of `infer` and `train`, and checks it before the model is prepared. The
+//! first of these interpretations that applies wins:
 //!
 //! 1. `-` for a list on standard input, an `s3://` address, or a path that begins with `/`, `./` or `../`;
 //! 2. an uploaded dataset;
@@ -25,10 +25,10 @@ use dlc_protocol::client::Refusal;
 use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
 use dlc_protocol::source::selection::{
-    Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob,
+    Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob, split_root,
 };
 use dlc_source::names::has_image_extension;
-use dlc_source::{Glob, Labels, Root, RootError, Source, Store};
+use dlc_source::{Glob, Labels, ResultTable, Root, RootError, Source, Store};
 use dlc_util::progress;
 use dlc_util::terminal::notice;
 
@@ -67,6 +67,13 @@ pub enum LocalDatasetError {
     /// The directory has entries, but neither images nor tar or Parquet files.
     #[error("there are no images in {0}: name a directory that has images or shards, or a list")]
     NoImages(String),
+    /// The dataset is a table of results, whose paths are relative to another directory.
+    #[error(
+        "{0} is a table of results, but `infer` needs images: name the dataset from which the \
+         table was computed. If a column of the table has images, or their absolute paths or \
+         URLs, name it with --column"
+    )]
+    ResultTable(String),
     /// No file matches the glob or the name of the tar, Parquet or list file.
     #[error("no file matches {0}")]
     NoMatch(String),
@@ -146,6 +153,13 @@ pub(crate) fn resolve(
     let (directory, glob) = split(dataset);
     let selection = Selection { glob, ..selection };
     let name = find_name(client, dataset, node);
+    let is_path = match &name {
+        Ok(name) => split_root(name).is_some(),
+        Err(error) => matches!(error.downcast_ref(), Some(LocalDatasetError::NotShared { .. })),
+    };
+    if is_path && find_result_table(dataset, &selection) == Some(ResultTable::WithoutImages) {
+        return Err(LocalDatasetError::ResultTable(dataset.into()).into());
+    }
     if name.is_ok() && node == NodeKind::Temporary && !is_in_bucket(dataset) {
         examine(dataset, &directory, &selection)?;
     }
@@ -163,6 +177,17 @@ pub(crate) fn resolve(
         }
     }
     Ok(Dataset { name: name?, unshared: None })
+}
+
+/// Examines whether the local `dataset` is a table of results. A user who has named its column of
+/// images with `--column` means it as a dataset, so the answer is then `None`.
+pub(crate) fn find_result_table(dataset: &str, selection: &Selection) -> Option<ResultTable> {
+    if selection.column.is_some() || is_in_bucket(dataset) {
+        return None;
+    }
+    let (directory, glob) = split(dataset);
+    let _watch = progress::watch(directory.as_ref());
+    ResultTable::find(directory.as_ref(), glob.as_deref())
 }
 
 /// Detects the format of the files that `selection` selects in `directory`. Fails if there are no
@@ -308,6 +333,11 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
         return Err(LocalDatasetError::NoMatch(dataset.into()).into());
     }
     Ok(join_glob(&real, glob))
+}
+
+/// Returns the directory or the S3 address that contains `dataset`, if the dataset is a path.
+pub(crate) fn root(dataset: &str) -> String {
+    if dataset == STDIN { ".".into() } else { split(dataset).0 }
 }
 
 /// Returns the directory of `dataset`, and the glob below it. Whatever exists on this machine is

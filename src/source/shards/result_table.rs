@@ -1,0 +1,74 @@
+//! Recognizes a table of results that a user has given as a dataset.
+//!
+//! Each such table has the columns `file` and `error`, whatever its format and its task. It can be
+//! read as a list, but `file` is relative to the original dataset, and not to the table.
+
+use std::path::Path;
+
+use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::source::kept::KeptColumn;
+use dlc_protocol::source::listing::{ListedFile, Locator};
+use dlc_protocol::source::selection::{Format, Selection};
+
+use super::columns::SURVEY_ROWS;
+use super::{first_cursor, list_shard, survey};
+use crate::source::Source;
+
+/// The number of a directory's entries that are searched for the files of `--out DIR/`. Such a
+/// directory has hardly any other files, so a large directory of images need not be listed.
+const SEARCHED_ENTRIES: usize = 32;
+
+/// A dataset that has the columns of a table of results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResultTable {
+    /// The table works as a list or as shards, for example because its `file` has URLs. Its column
+    /// `label` may hold predictions, which a job would take for true labels.
+    WithImages,
+    /// None of the table's first rows leads to an image.
+    WithoutImages,
+}
+
+impl ResultTable {
+    /// Examines the first file that `glob` selects in the local `directory`. Returns `None` if that
+    /// file is not a table of results, or cannot be read. May block.
+    pub fn find(directory: &Path, glob: Option<&str>) -> Option<ResultTable> {
+        let mut selection = Selection { glob: glob.map(Into::into), ..Selection::default() };
+        if selection.format() == Format::Images && has_parts(directory) {
+            selection.detected = Some(Format::Parquet);
+        }
+        if !matches!(selection.format(), Format::Parquet | Format::Csv | Format::JsonLines) {
+            return None;
+        }
+        // The entries of a list are resolved against an absolute path.
+        let source = Source::local(&directory.canonicalize().ok()?, selection.clone()).ok()?;
+        let file = source.files().ok()?.next()?.ok()?;
+        selection.column = Some("file".into());
+        selection.kept = vec![KeptColumn::new("error")];
+        let (_, lacking) = survey::resolve(&source, &file, &selection).ok()?;
+        if !lacking.is_empty() {
+            return None;
+        }
+        let inputs = list_shard(&source, &first_cursor(&file), &[]).ok()?.page.files;
+        if inputs.iter().take(SURVEY_ROWS).any(may_be_image) {
+            return Some(ResultTable::WithImages);
+        }
+        Some(ResultTable::WithoutImages)
+    }
+}
+
+fn has_parts(directory: &Path) -> bool {
+    let entries = directory.read_dir().into_iter().flatten().flatten();
+    let mut names = entries.take(SEARCHED_ENTRIES).map(|entry| entry.file_name());
+    names.any(|name| name.to_str().and_then(DestinationFile::parse).is_some())
+}
+
+/// Checks only relative paths, because the nodes may have mounts that this machine lacks.
+fn may_be_image(input: &ListedFile) -> bool {
+    match &input.locator {
+        Ok(Locator::Address(path)) if path.starts_with('/') && !input.key.starts_with('/') => {
+            Path::new(&**path).exists()
+        }
+        Ok(_) => true,
+        Err(_) => false,
+    }
+}

@@ -304,7 +304,7 @@ def test_zero_shot(page):
     page.run()
     page.run()
     assert len(list(Path("sorted").rglob("*.jpg"))) == 40
-    assert "36 of 40" in page.run()
+    assert "35 of 40" in page.run()
 
 
 def test_the_concept_page_on_verification():

@@ -170,6 +170,13 @@ fn main() -> ExitCode {
     if let Command::EmbedText(texts) = command {
         return finish(texts.run(), arguments.json);
     }
+    if let Command::Evaluate(evaluate) = command
+        && let Some(result) = with_caller(arguments.json, NodeKind::Temporary, |caller| {
+            evaluate.run_without_node(caller)
+        })
+    {
+        return finish(result, arguments.json);
+    }
     // `models pack` needs no node if all of its models come from local files or Hugging Face.
     if let Command::Models { action: Some(ModelsCommand::Pack(pack)) } = command
         && let Some(result) = pack.pack_imported()
@@ -222,14 +229,8 @@ fn execute(
             let _ = keys.reload();
         }
     });
-    let mut caller = Caller {
-        prompt: &mut prompt,
-        print: &mut console::print_chunk,
-        wants_json,
-        events: EventFilter::All,
-        node: if node.is_some() { NodeKind::Temporary } else { NodeKind::Lasting },
-    };
-    let result = run::run(&mut client, command, &mut caller);
+    let kind = if node.is_some() { NodeKind::Temporary } else { NodeKind::Lasting };
+    let result = with_caller(wants_json, kind, |caller| run::run(&mut client, command, caller));
     if node.is_some()
         && let Err(error) = &result
         && let Some(cause) = TemporaryNodeError::behind(error)
@@ -249,6 +250,17 @@ fn execute(
         return fail(error.exit_status(), error.kind(), &reason);
     }
     finish(result, wants_json)
+}
+
+/// Calls `run` with the I/O of this process.
+fn with_caller<T>(wants_json: bool, node: NodeKind, run: impl FnOnce(&mut Caller) -> T) -> T {
+    run(&mut Caller {
+        prompt: &mut prompt,
+        print: &mut console::print_chunk,
+        wants_json,
+        events: EventFilter::All,
+        node,
+    })
 }
 
 /// Cancels the running command, or exits if it cannot be cancelled or is stuck in a file access.
@@ -363,8 +375,9 @@ fn connect(
              command without the cluster"
         ),
         (None, Err(error @ KeyError::Missing(_))) => bail!(
-            "no node is running on this machine. `infer --out FILE`, `embed-text`, `models` and \
-             `train NAME FOLDER` work without one, but the other commands need a cluster: {error}"
+            "no node is running on this machine. `infer --out FILE`, `evaluate TABLE`, \
+             `embed-text`, `models` and `train NAME FOLDER` work without one, but the other \
+             commands need a cluster: {error}"
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(

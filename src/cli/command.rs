@@ -7,6 +7,7 @@ use dlc_client::jobs::request::parse_dataset;
 use dlc_protocol::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
+use crate::jobs::evaluate::EvaluateArguments;
 use crate::jobs::infer::{InferArguments, UsageError};
 use crate::local::embed_text::EmbedTextArguments;
 use crate::local::predictor::PackArguments;
@@ -31,6 +32,9 @@ pub enum Command {
     /// Run a model on images, and write one row per image
     #[command(after_help = "Example: infer facebook/dinov2-small photos -o embeddings/")]
     Infer(Box<InferArguments>),
+    /// Compare a table or a job with true labels or boxes
+    #[command(after_help = "Example: evaluate rows.parquet --dataset photos --report page.html")]
+    Evaluate(EvaluateArguments),
     /// Train a classifier on your images, or prepare LeNet and ResNet
     #[command(after_help = "Example: train pets ~/pets")]
     Train {
@@ -81,18 +85,6 @@ pub enum Command {
     Wait {
         /// The job id
         job: JobId,
-    },
-    /// Compare the rows of a job with true labels or boxes
-    #[command(after_help = "Example: evaluate 0 --report evaluation.html")]
-    Evaluate {
-        /// The job id
-        job: JobId,
-        /// The true boxes for a detection job, in the COCO format. Run the job with --threshold 0
-        #[arg(long, value_name = "FILE.json")]
-        annotations: Option<String>,
-        /// Write an HTML report with sample results, and the accuracy if there are true labels
-        #[arg(long, value_name = "FILE.html")]
-        report: Option<String>,
     },
     /// Stop scheduling a job's tasks; running tasks finish
     Pause {
@@ -267,7 +259,11 @@ impl Command {
     /// # Errors
     /// The arguments do not fit together.
     pub fn check_usage(&self) -> Result<(), UsageError> {
-        if let Command::Infer(infer) = self { infer.check_usage() } else { Ok(()) }
+        match self {
+            Command::Infer(infer) => infer.check_usage(),
+            Command::Evaluate(evaluate) => evaluate.check_usage(),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the command has `--verbose`.
@@ -537,6 +533,7 @@ mod tests {
     fn arguments_that_do_not_fit_together_are_a_wrong_usage() {
         for (line, expected) in [
             ("infer lenet a --out rows.csv --report ./rows.csv", "two files"),
+            ("evaluate 0 --dataset photos", "omit --dataset"),
             ("infer lenet a --out s3://tables/rows.parquet", "s3://tables/rows.parquet"),
         ] {
             let error = crate::CommandError::from(parse(line).check_usage().expect_err(line));

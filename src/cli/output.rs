@@ -1,5 +1,6 @@
 //! What commands print and write: tables, summaries, reports and files.
 
+pub(crate) mod accuracy;
 pub(crate) mod output_file;
 pub(crate) mod precision;
 pub(crate) mod report;

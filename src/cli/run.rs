@@ -12,7 +12,6 @@ use crate::cluster::members::JoinMode;
 use crate::cluster::{fsck, members, rebuild, status};
 use crate::command::{CancelTarget, Command, ModelsCommand};
 use crate::files::datasets;
-use crate::jobs::evaluate::evaluate;
 use crate::jobs::infer::infer;
 use crate::jobs::results;
 use crate::jobs::wait::wait;
@@ -87,9 +86,7 @@ pub fn run(
         Command::JobStats => jobs::job_stats(client),
         Command::Tail { job, rows } => results::tail(client, *job, *rows),
         Command::Wait { job } => wait(client, *job, caller),
-        Command::Evaluate { job, annotations, report } => {
-            evaluate(client, *job, annotations.as_deref(), report.as_deref(), caller)
-        }
+        Command::Evaluate(arguments) => arguments.run(client, caller),
         Command::Pause { job } => jobs::control(client, *job, JobControl::Pause),
         Command::Resume { job } => jobs::control(client, *job, JobControl::Resume),
         Command::Cancel { job: CancelTarget(Some(job)) } => {

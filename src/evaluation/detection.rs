@@ -16,7 +16,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use dlc_model::postprocess::detection::{self, Detections};
-use dlc_protocol::results::{ResultSummary, Row, RowImage};
+use dlc_protocol::results::{Row, RowImage};
 use dlc_protocol::source::address::redact;
 
 pub use self::annotations::{Annotations, AnnotationsError, AnnotationsProblem};
@@ -26,6 +26,7 @@ use self::matching::{AREA_RANGES, TrueBox};
 use self::pairing::{Pair, Pairing};
 use self::precision::{ClassAccumulator, Precisions, ScoredBox};
 use crate::job::{EndedJob, EvaluationError};
+use crate::summary::RowsSummary;
 
 /// The highest `--threshold` that is suitable for measuring mAP. A job with a higher threshold
 /// lacks boxes that would raise its mAP noticeably.
@@ -130,12 +131,12 @@ pub struct Overview {
 }
 
 /// Returns the confidence below which the job has no boxes.
-pub fn threshold(summary: &ResultSummary) -> f32 {
-    summary.spec.output.threshold.unwrap_or_default()
+pub fn threshold(summary: &RowsSummary) -> f32 {
+    summary.output.threshold.unwrap_or_default()
 }
 
 /// Returns the minimum confidence of the boxes that a [`Gallery`] shows for the job.
-pub fn drawn_confidence_min(summary: &ResultSummary) -> f32 {
+pub fn drawn_confidence_min(summary: &RowsSummary) -> f32 {
     let threshold = threshold(summary);
     if threshold > THRESHOLD_MAX { threshold } else { CONFIDENT }
 }
@@ -144,7 +145,7 @@ pub fn drawn_confidence_min(summary: &ResultSummary) -> f32 {
 ///
 /// # Errors
 /// The job's rows cannot be read.
-pub fn survey<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<Overview, J::Error> {
+pub fn survey<J: EndedJob>(job: &mut J, summary: &RowsSummary) -> Result<Overview, J::Error> {
     let confidence_min = drawn_confidence_min(summary);
     let mut overview = Overview::default();
     job.for_each_row("evaluate", |row| {
@@ -168,7 +169,7 @@ pub fn survey<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<Overv
 /// No row is of an annotated image, or the rows cannot be read.
 pub fn compare<J: EndedJob>(
     job: &mut J,
-    summary: &ResultSummary,
+    summary: &RowsSummary,
     annotations: &Annotations,
 ) -> Result<Comparison, J::Error> {
     let mut evaluator = Evaluator::new(annotations, drawn_confidence_min(summary));
@@ -185,7 +186,7 @@ pub fn compare<J: EndedJob>(
         let Mismatches { missing, unannotated, ambiguous, .. } = comparison.mismatches;
         let row = if ambiguous.count > 0 { ambiguous.example } else { unannotated.example };
         return Err(EvaluationError::NoAnnotatedRow {
-            job: summary.job,
+            origin: summary.origin.clone(),
             row,
             image: missing.example,
         }

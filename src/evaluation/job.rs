@@ -1,14 +1,14 @@
 //! The interface through which an evaluation reads a job, and the reasons why a job cannot be
 //! evaluated.
 
-use dlc_protocol::results::{ResultSummary, Row, RowImage};
-use dlc_protocol::types::{JobId, ModelName};
+use dlc_protocol::results::{Row, RowImage};
+use dlc_protocol::types::JobId;
 use dlc_source::LabelsError;
-use dlc_util::terminal::counted;
 
 use crate::metrics::TooManyClasses;
+use crate::summary::Origin;
 
-/// The rows and the images of a job that has ended.
+/// The rows and the images of a job that has ended. They may come from the table that it wrote.
 pub trait EndedJob {
     /// Why the job's rows cannot be read or evaluated.
     type Error: From<EvaluationError>;
@@ -32,49 +32,39 @@ pub trait EndedJob {
 #[derive(Debug, thiserror::Error)]
 pub enum EvaluationError {
     /// The job was cancelled or has failed before its first row.
-    #[error("job {0} ended without any rows, so there is nothing to evaluate: see `job_info`")]
-    NoRows(JobId),
+    #[error("{0} has no rows, so there is nothing to evaluate")]
+    NoRows(Origin),
     /// There are too many distinct true labels for them to be classes.
     #[error(transparent)]
     TooManyClasses(#[from] TooManyClasses),
     /// The rows have no predicted labels.
     #[error(
-        "job {job} has only embeddings, maps or raw outputs of the model {model}, and no labels to \
-         evaluate: run `infer` with a classifier as its first model"
+        "{0} has only embeddings, maps or raw outputs, and no labels to evaluate: run `infer` with \
+         a classifier as its first model"
     )]
-    NoPredictions {
-        /// The job.
-        job: JobId,
-        /// The job's model.
-        model: ModelName,
-    },
+    NoPredictions(Origin),
     /// A detection job was given neither true boxes nor a report to write.
     #[error(
-        "job {0} has detected objects: give their true boxes with --annotations FILE.json, in the \
+        "{0} has detected objects: give their true boxes with --annotations FILE.json, in the \
          COCO format, or draw the detections with --report FILE.html"
     )]
-    NoAnnotations(JobId),
+    NoAnnotations(Origin),
     /// True boxes were given for a job that is not a detection job.
     #[error(
-        "job {job} has no boxes to compare with --annotations, because it did not run the model \
-         {model} as a detector: omit the option, or run `infer` with a detector"
+        "{0} has no boxes to compare with --annotations, because its model did not run as a \
+         detector: omit the option, or run `infer` with a detector"
     )]
-    NoBoxes {
-        /// The job.
-        job: JobId,
-        /// The job's model.
-        model: ModelName,
-    },
+    NoBoxes(Origin),
     /// The annotations match none of the job's images.
     #[error(
-        "no row of job {job} is of an annotated image: it has files such as {row:?}, and the \
+        "no row of {origin} is of an annotated image: it has files such as {row:?}, and the \
          annotations {}. A `file_name` must be the path below the dataset's directory, or end in a \
          base name that only one image has",
         if .image.is_empty() { "have none".into() } else { format!("such as {:?}", .image) }
     )]
     NoAnnotatedRow {
-        /// The job.
-        job: JobId,
+        /// The job or the table.
+        origin: Origin,
         /// The `file` of one of the job's rows, as an example.
         row: String,
         /// The name of an annotated image, or empty if there is none.
@@ -94,6 +84,19 @@ pub enum EvaluationError {
         /// The job's dataset.
         dataset: String,
     },
+    /// The table with this name was given without its dataset.
+    #[error(
+        "the table {0} holds no true labels: add `--dataset DATASET`, with the dataset that you \
+         gave `infer`"
+    )]
+    NoDataset(String),
+    /// This dataset has no true label for any row of a table.
+    #[error(
+        "the dataset {0} has no true labels for the table's rows: use one subdirectory per class, \
+         a labels.csv with the columns `file` and `label`, a column `label` in Parquet files or \
+         lists, or `.cls` members in tar shards"
+    )]
+    UnlabelledDataset(String),
     /// No row has a true label, and the dataset's labels, as this machine reads them, are unusable.
     #[error("job {job} has no true labels: {cause}. Correct it in {root}, and run `infer` again")]
     UnusableLabels {
@@ -104,17 +107,4 @@ pub enum EvaluationError {
         /// What is wrong with the dataset's labels.
         cause: LabelsError,
     },
-}
-
-/// Returns a warning if the job was cancelled or has failed before it reached all its inputs.
-pub(crate) fn incomplete_warning(summary: &ResultSummary) -> Option<String> {
-    if summary.is_complete {
-        return None;
-    }
-    Some(format!(
-        "Job {} was cancelled or has failed. This evaluation covers only its {}, which may \
-             not represent the dataset.",
-        summary.job,
-        counted(summary.rows, "row")
-    ))
 }

@@ -1,5 +1,5 @@
-//! Compares the rows of an ended job with the ground truth. It reads them through [`EndedJob`], and
-//! knows nothing else of the cluster.
+//! Compares the rows of an ended job, or of a table, with the ground truth. It reads them through
+//! [`EndedJob`], and knows nothing else of the cluster.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -18,8 +18,10 @@ pub mod linear_probe;
 pub mod metrics;
 pub mod report;
 mod spelling;
+mod summary;
 #[cfg(test)]
 mod tests;
 pub mod tile;
 
 pub use self::job::{EndedJob, EvaluationError};
+pub use self::summary::{Classes, Origin, RowsSummary};

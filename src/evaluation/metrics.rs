@@ -124,9 +124,7 @@ impl Evaluation {
 
     /// Formats the accuracy with its denominator. `noun` names what was evaluated, in the singular.
     pub fn describe_accuracy(&self, noun: &str) -> String {
-        let accuracy = 100.0 * self.accuracy();
-        let correct = HumanCount(self.correct());
-        format!("Accuracy: {accuracy:.2} % ({correct} of {})", counted(self.labelled(), noun))
+        describe_accuracy(self.correct(), self.labelled(), noun)
     }
 
     /// Returns the index of the true class `label`.
@@ -277,6 +275,12 @@ impl Tally {
         }
         class
     }
+}
+
+/// Formats an accuracy with its counts. `noun` names what was evaluated, in the singular.
+pub fn describe_accuracy(correct: u64, labelled: u64, noun: &str) -> String {
+    let accuracy = 100.0 * (correct as f64 / labelled.max(1) as f64);
+    format!("Accuracy: {accuracy:.2} % ({} of {})", HumanCount(correct), counted(labelled, noun))
 }
 
 /// Formats a ratio from 0 to 1 as a percentage, and `None` as `-`.

@@ -7,13 +7,13 @@ mod page;
 mod sample;
 
 use dlc_protocol::model::OutputKind;
-use dlc_protocol::results::ResultSummary;
 
 pub use self::boxes::render_comparison;
 use self::labels::LabelSections;
 use self::page::Head;
 pub use self::page::SIGNATURE;
-use crate::job::{EndedJob, incomplete_warning};
+use crate::job::EndedJob;
+use crate::summary::RowsSummary;
 use crate::{classification, detection};
 
 /// Renders the report of a job of any task. An image that cannot be read is shown by its name
@@ -21,13 +21,13 @@ use crate::{classification, detection};
 ///
 /// # Errors
 /// The rows cannot be read, or have too many distinct ground-truth labels.
-pub fn render<J: EndedJob>(job: &mut J, summary: &ResultSummary) -> Result<String, J::Error> {
-    if summary.spec.output.kind == OutputKind::Detection {
+pub fn render<J: EndedJob>(job: &mut J, summary: &RowsSummary) -> Result<String, J::Error> {
+    if summary.output.kind == OutputKind::Detection {
         let overview = detection::survey(job, summary)?;
         return Ok(boxes::render_overview(job, summary, &overview));
     }
     let Some(evaluation) = classification::evaluate(job, summary)? else {
-        let warnings = Vec::from_iter(incomplete_warning(summary));
+        let warnings = summary.warnings.clone();
         let head = Head { summary, headline: None, remarks: Vec::new(), warnings };
         return sample::render(job, head, None);
     };

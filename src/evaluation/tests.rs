@@ -11,7 +11,7 @@ use crate::classification::{evaluate, explain_absence, unknown_labels};
 use crate::metrics::{CLASSES_MAX, Evaluation, Evaluator, Prediction};
 use crate::spelling::similar_label;
 use crate::tile::{Palette, Tile};
-use crate::{EndedJob, EvaluationError, report};
+use crate::{Classes, EndedJob, EvaluationError, RowsSummary, report};
 
 impl EndedJob for Vec<Row> {
     type Error = EvaluationError;
@@ -29,9 +29,9 @@ impl EndedJob for Vec<Row> {
     }
 }
 
-fn summary(rows: usize) -> ResultSummary {
+fn summary(rows: usize) -> RowsSummary {
     let model = ModelKey::new(ModelName::new("pets").unwrap(), Digest::of(b""));
-    ResultSummary {
+    RowsSummary::of_job(&ResultSummary {
         job: JobId(3),
         spec: JobSpec::new(model, "val"),
         labels: Vec::new(),
@@ -41,7 +41,7 @@ fn summary(rows: usize) -> ResultSummary {
         table: None,
         skipped: 0,
         is_complete: true,
-    }
+    })
 }
 
 /// Builds a row. A `truth` of `-` means no true label, and a `label` of `!` gives an error row.
@@ -138,7 +138,7 @@ fn a_job_that_cannot_be_evaluated_says_why() {
     assert_eq!(evaluate_pairs(&[("-", "cat"), ("", "cat")]), None);
     assert!(explain_absence(&summary(2)).to_string().contains("labels.csv"));
     let mut embeddings = summary(1);
-    embeddings.spec.output = OutputSpec::embedding();
+    embeddings.output = OutputSpec::embedding();
     assert_eq!(evaluate(&mut vec![row("cat", "!")], &embeddings).unwrap(), None);
     assert!(explain_absence(&embeddings).to_string().contains("only embeddings"));
 }
@@ -162,12 +162,12 @@ fn hostile_names_and_labels_stay_text_in_a_report_and_in_a_tile() {
     rows.iter_mut().for_each(|row| row.file = MARKUP.into());
     rows[2].outcome = Outcome::Error(MARKUP.into());
     let mut summary = summary(rows.len());
-    summary.spec.dataset = MARKUP.into();
-    summary.labels = strings(&[MARKUP, &other]);
+    summary.dataset = Some(MARKUP.into());
+    summary.classes = Classes::Recorded(strings(&[MARKUP, &other]));
     let mut pages = vec![report::render(&mut rows, &summary).unwrap()];
     assert!(pages[0].contains("Confusion matrix") && !pages[0].contains('\x1b'));
     for row in rows {
-        pages.push(Tile::new(row, &summary.spec.output).to_html(&mut Palette::default()));
+        pages.push(Tile::new(row, &summary.output).to_html(&mut Palette::default()));
     }
     for html in pages {
         assert!(html.contains("&#34;&#39;&#62;&#60;hr&#62;") && !html.contains("<hr"), "{html}");
@@ -178,10 +178,11 @@ fn hostile_names_and_labels_stay_text_in_a_report_and_in_a_tile() {
 fn true_labels_that_the_model_lacks_are_named() {
     let truths = ["07", "7", "Daisy", "rose"];
     let evaluation = evaluate_pairs(&truths.map(|truth| (truth, "!"))).unwrap();
-    let labels = strings(&["daisy", "rose"]);
+    let labels = Classes::Recorded(strings(&["daisy", "rose"]));
     assert_eq!(unknown_labels(&evaluation, &labels), ["07", "7", "Daisy"]);
     // A model without class names predicts class numbers, such as "7".
-    assert_eq!(unknown_labels(&evaluation, &[]), ["07", "Daisy", "rose"]);
+    let numbers = Classes::Recorded(Vec::new());
+    assert_eq!(unknown_labels(&evaluation, &numbers), ["07", "Daisy", "rose"]);
 }
 
 #[test]

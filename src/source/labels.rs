@@ -95,9 +95,9 @@ enum Origin {
 }
 
 /// The start of a path's digest. For ten million files, the paths themselves would take a gigabyte.
-type PathKey = [u8; 16];
+pub(crate) type PathKey = [u8; 16];
 
-fn path_key(path: &str) -> PathKey {
+pub(crate) fn path_key(path: &str) -> PathKey {
     let digest = Digest::of(path.as_bytes());
     std::array::from_fn(|index| digest.0[index])
 }

@@ -10,6 +10,8 @@
 //! | [`Downloader`] | the images at the URLs of a list |
 //! | [`Labels`] | their ground-truth labels |
 //! | [`Writable`] | the directories and buckets to which a node's owner lets it write tables |
+//! | [`GroundTruth`] | all inputs with their labels, to match with the rows of a table |
+//! | [`SavedTable`] | the files of a table of results, for `evaluate` |
 //! | [`RecordedModel`] | the model that the parts of a table record |
 //! | [`http`], [`Backoff`] | the settings and retries of HTTP, also for the model hub |
 //! | [`IoThreads`] | threads that can be abandoned, because any access to a mount can hang |
@@ -34,6 +36,7 @@ mod detection;
 mod directory;
 mod error;
 mod glob;
+mod ground_truth;
 pub mod http;
 mod image_files;
 mod labels;
@@ -49,6 +52,7 @@ mod progress;
 mod read_ahead;
 mod revisions;
 mod s3;
+mod saved_table;
 mod shard_files;
 mod shards;
 mod shares;
@@ -66,6 +70,7 @@ pub use self::content::ContentError;
 pub use self::directory::Root;
 pub use self::error::{FileError, RootError, ShareError, SourceError};
 pub use self::glob::{Glob, GlobError};
+pub use self::ground_truth::{GroundTruth, GroundTruthError, Match, Matcher};
 pub use self::image_files::local_images;
 pub use self::labels::{LABELS_FILE, Labels, LabelsError, Split, is_labels_file};
 pub use self::listing::Listing;
@@ -73,6 +78,7 @@ pub use self::lookup::Lookup;
 pub use self::markers::ClientView;
 pub use self::read_ahead::ReadAhead;
 pub use self::revisions::revise_entries;
+pub use self::saved_table::{RecordedJob, SavedFile, SavedTable, SavedTableError};
 pub use self::shards::parquet::{check_parquet, run_if_sandboxed};
 pub use self::shards::{Decompressors, ShardPage, list_shard};
 pub use self::shares::Shares;

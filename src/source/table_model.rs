@@ -3,22 +3,18 @@
 //! Anyone may have written a table, so the reads are bounded, and each record is validated.
 
 use std::fmt;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::sync::Arc;
 
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::model::{ModelRecord, RecordKind};
 use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::source::address::{is_in_bucket, normalize_root};
+use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_table::{Footer, TableFormat};
 
-use crate::directory::Root;
-use crate::error::{RootError, ShareError, SourceError};
-use crate::glob::Glob;
-use crate::shares::Shares;
-use crate::store::{Entry, EntryKind, Store};
+use crate::error::SourceError;
+use crate::saved_table::files::{self, OpenError, TableFiles};
+use crate::store::Store;
 
 /// The maximum size of a footer, in bytes. The names of 100,000 classes need about a tenth of it.
 const FOOTER_BYTES_MAX: u64 = 64 << 20;
@@ -117,9 +113,7 @@ pub enum TableModelError {
 #[derive(Debug, thiserror::Error)]
 enum ReadError {
     #[error(transparent)]
-    Share(#[from] ShareError),
-    #[error(transparent)]
-    Root(#[from] RootError),
+    Open(#[from] OpenError),
     #[error("{0}: {1}")]
     File(RelativePath, SourceError),
     #[error(
@@ -165,15 +159,13 @@ pub fn is_table(name: &str) -> bool {
 /// # Errors
 /// The table mixes models, does not record the model of all its rows, or cannot be read.
 pub fn model_of_table(table: &str) -> Result<RecordedModel, TableModelError> {
-    let path = Path::new(table);
-    let is_file = !table.ends_with('/') && !path.is_dir() && TableFormat::of_path(path).is_ok();
-    if is_file && !is_parquet(path) {
+    if files::is_single_file(table) && !is_parquet(Path::new(table)) {
         return Err(TableModelError::Unrecorded(table.into()));
     }
     let unreadable =
         |cause: ReadError| TableModelError::Unreadable { table: table.into(), cause: cause.into() };
-    let opened = if is_file { open_file(table) } else { open_directory(table) };
-    let (store, files) = opened.map_err(unreadable)?;
+    let TableFiles { store, files, .. } =
+        TableFiles::open(table).map_err(|cause| unreadable(cause.into()))?;
     let mut newest: Option<(RecordedModel, String)> = None;
     for file in files {
         let (model, identity) = match read_model(&*store, &file).map_err(unreadable)? {
@@ -192,43 +184,6 @@ pub fn model_of_table(table: &str) -> Result<RecordedModel, TableModelError> {
         newest = Some((model, identity));
     }
     newest.map(|(model, _)| model).ok_or_else(|| TableModelError::Unrecorded(table.into()))
-}
-
-fn open_store(directory: &str) -> Result<Arc<dyn Store>, ReadError> {
-    if !is_in_bucket(directory) {
-        return Ok(Arc::new(Root::local(Path::new(directory))?));
-    }
-    let root = normalize_root(directory).ok_or(ShareError::InvalidAddress)?;
-    Ok(Shares::new(&[root.as_str().into()], &[])?.store(&root)?)
-}
-
-fn open_file(table: &str) -> Result<(Arc<dyn Store>, Vec<FilePart>), ReadError> {
-    let (directory, name) = table.rsplit_once('/').unwrap_or((".", table));
-    let store = open_store(&format!("{directory}/"))?;
-    let path = RelativePath(name.as_bytes().into());
-    let stamp = store.stamp(&path).map_err(|cause| ReadError::File(path.clone(), cause))?;
-    Ok((store, vec![FilePart::whole(path, stamp)]))
-}
-
-/// Opens a directory, and lists its Parquet files, oldest part first.
-fn open_directory(table: &str) -> Result<(Arc<dyn Store>, Vec<FilePart>), ReadError> {
-    let store = open_store(table)?;
-    let glob = Glob::new("*.parquet").expect("a valid glob");
-    let mut files = Vec::new();
-    for entry in store.clone().list(None, Some(glob))? {
-        let Entry { path, kind } = entry?;
-        // Parquet readers ignore such names, for example `_removed/`.
-        if path.as_path().as_os_str().as_bytes().starts_with(b"_") {
-            continue;
-        }
-        match kind {
-            EntryKind::File(stamp) => files.push(FilePart::whole(path, stamp)),
-            EntryKind::Failed(cause) => return Err(ReadError::File(path, cause.into())),
-            EntryKind::Skipped(_) => {}
-        }
-    }
-    files.sort();
-    Ok((store, files))
 }
 
 fn read_model(store: &dyn Store, file: &FilePart) -> Result<FileModel, ReadError> {

@@ -20,6 +20,7 @@ mod footer;
 mod kept_json;
 mod parquet_decoder;
 mod parquet_encoder;
+mod reader;
 mod record;
 mod schema;
 #[cfg(test)]
@@ -33,6 +34,7 @@ pub use self::arrow_stream::arrow_stream;
 pub use self::existing::{is_table, may_be_table};
 pub use self::footer::Footer;
 pub use self::parquet_decoder::{DecodeError, decode_parquet};
+pub use self::reader::{ReadError, TableFile, TableReader};
 pub use self::record::{Floats, Record, Value};
 pub use self::schema::{Column, ColumnType, Schema};
 pub use self::writer::{TableError, TableFormat, TableLayout, TableWriter, row_json};

@@ -67,6 +67,11 @@ fn is_formula(text: &str) -> bool {
     text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|'])
 }
 
+/// Removes the quote that [`csv_field`] puts before a formula.
+pub(crate) fn unescape_formula(field: &str) -> &str {
+    field.strip_prefix('\'').filter(|text| is_formula(text)).unwrap_or(field)
+}
+
 pub(crate) fn append_csv_record(buffer: &mut Vec<u8>, fields: Vec<impl AsRef<[u8]>>) {
     // The default capacity is much larger than a row.
     let mut writer = csv::WriterBuilder::new().buffer_capacity(256).from_writer(buffer);

@@ -206,6 +206,16 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
+    /// Records the job's `threshold`, if it has one, in the metadata of a Parquet file. The text
+    /// formats have no place for that number.
+    pub fn record_threshold(&mut self, threshold: Option<f32>) {
+        if let Encoder::Parquet(encoder) = &mut self.encoder
+            && let Some(threshold) = threshold
+        {
+            encoder.annotate("threshold", threshold);
+        }
+    }
+
     /// Records the model that has computed all rows, if it is known, as the JSON object `dlc.model`
     /// in the metadata of a Parquet file. The text formats have no place for that object.
     pub fn record_model(&mut self, model: Option<&ModelRecord>) {

@@ -1,73 +1,160 @@
-//! `evaluate JOB`: compares the rows of an ended job with the true labels that they hold, or with
-//! true boxes from a file.
+//! `evaluate`: compares the rows of an ended job or of a table with true labels, or with true boxes
+//! from a file.
 
 mod detection;
+mod table;
 pub(crate) mod text;
 
 use dlc_client::{Client, jobs};
-use dlc_evaluation::EvaluationError;
 use dlc_evaluation::classification::{
     self, accuracy, headline, missing, remarks, unknown_labels, unlabelled, warnings,
 };
 use dlc_evaluation::metrics::{Class, Evaluation, Mistake};
+use dlc_evaluation::{EndedJob, EvaluationError, Origin, RowsSummary, report};
 use dlc_protocol::model::OutputKind;
-use dlc_protocol::results::ResultSummary;
-use dlc_protocol::types::JobId;
+use dlc_protocol::types::NameError;
 use dlc_util::terminal::notice;
 use serde_json::{Value, json};
 
+use self::table::TableRows;
+use crate::jobs::infer::UsageError;
 use crate::output::report::{ReportFile, StoredJob};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
-/// Evaluates `job`, and writes an HTML report to `report_path` if there is one. `annotations` is
-/// the path of a COCO file, for a detection job.
-///
-/// # Errors
-/// The job has not ended, its rows are unreadable or lack true or predicted labels, the annotations
-/// are unusable or do not suit the job, or the report cannot be written.
-pub(crate) fn evaluate(
-    client: &mut Client,
-    job: JobId,
-    annotations: Option<&str>,
-    report_path: Option<&str>,
-    caller: &mut Caller,
-) -> Result<CommandOutput, CommandError> {
-    let report = report_path.map(ReportFile::open).transpose()?;
-    let summary = &jobs::results(client, job)?.summary;
-    let stored = &mut StoredJob { client, summary };
-    let is_detection = summary.spec.output.kind == OutputKind::Detection;
-    if summary.rows == 0 {
-        return Err(EvaluationError::NoRows(job).into());
+/// The arguments of `evaluate`.
+#[derive(Clone, Debug, PartialEq, clap::Args)]
+pub struct EvaluateArguments {
+    /// A file or a directory that `infer --out` has written, or the id of a job on a cluster
+    #[arg(value_name = "TABLE|JOB", value_parser = parse_origin)]
+    origin: Origin,
+    /// For a table: the dataset that `infer` has read, with the true labels and the images
+    #[arg(long)]
+    dataset: Option<String>,
+    /// The dataset's column of images or addresses, as for `infer`
+    #[arg(long, value_name = "NAME", requires = "dataset")]
+    column: Option<String>,
+    /// The true boxes for a detector, in the COCO format. Run `infer` with --threshold 0
+    #[arg(long, value_name = "FILE.json")]
+    annotations: Option<String>,
+    /// Write an HTML report with sample results, and the accuracy if there are true labels
+    #[arg(long, value_name = "FILE.html")]
+    report: Option<String>,
+}
+
+/// A number is always a job, even if a directory has that name.
+fn parse_origin(word: &str) -> Result<Origin, NameError> {
+    if word.bytes().all(|byte| byte.is_ascii_digit()) {
+        return word.parse().map(Origin::Job);
     }
-    if let Some(path) = annotations {
-        if !is_detection {
-            let model = summary.spec.model.name.clone();
-            return Err(EvaluationError::NoBoxes { job, model }.into());
+    Ok(Origin::Table(word.into()))
+}
+
+impl EvaluateArguments {
+    pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
+        match (&self.origin, &self.dataset) {
+            (Origin::Job(_), Some(_)) => Err(UsageError::DatasetOfJob),
+            _ => Ok(()),
         }
-        return detection::compare(stored, summary, path, report, caller);
     }
-    if let Some(report) = &report {
-        report.write_job(stored.client, job)?;
+
+    /// Evaluates a table in this process. Returns `None` for a job, which needs a node.
+    pub fn run_without_node(
+        &self,
+        caller: &mut Caller,
+    ) -> Option<Result<CommandOutput, CommandError>> {
+        let Origin::Table(name) = &self.origin else { return None };
+        Some(self.evaluate_table(name, caller))
     }
-    if let Some(evaluation) = classification::evaluate(stored, summary)? {
-        return describe(summary, &evaluation, caller);
+
+    /// Evaluates a job or a table.
+    ///
+    /// # Errors
+    /// The job has not ended, the rows are unreadable or lack true or predicted labels, the dataset
+    /// or the annotations are unusable or do not suit the rows, or the report cannot be written.
+    pub(crate) fn run(
+        &self,
+        client: &mut Client,
+        caller: &mut Caller,
+    ) -> Result<CommandOutput, CommandError> {
+        let job = match &self.origin {
+            Origin::Job(job) => *job,
+            Origin::Table(name) => return self.evaluate_table(name, caller),
+        };
+        let report = self.report.as_deref().map(ReportFile::open).transpose()?;
+        let summary = &jobs::results(client, job)?.summary;
+        let stored = &mut StoredJob { client, summary };
+        self.evaluate(stored, &RowsSummary::of_job(summary), report, caller)
     }
-    // Without ground truth, the command succeeds only if it has written a report of the results.
-    if report.is_none() {
+
+    fn evaluate_table(
+        &self,
+        name: &str,
+        caller: &mut Caller,
+    ) -> Result<CommandOutput, CommandError> {
+        let report = self.report.as_deref().map(ReportFile::open).transpose()?;
+        let (mut rows, summary) =
+            TableRows::open(name, self.dataset.as_deref(), self.column.as_deref())?;
+        if report.is_some() && self.dataset.is_none() {
+            notice("the report will have no images: add --dataset to show them");
+        }
+        self.evaluate(&mut rows, &summary, report, caller)
+    }
+
+    fn evaluate(
+        &self,
+        rows: &mut impl EndedJob<Error = CommandError>,
+        summary: &RowsSummary,
+        report: Option<ReportFile>,
+        caller: &mut Caller,
+    ) -> Result<CommandOutput, CommandError> {
+        let origin = summary.origin.clone();
+        let is_detection = summary.output.kind == OutputKind::Detection;
+        if summary.rows == 0 {
+            return Err(EvaluationError::NoRows(origin).into());
+        }
+        if let Some(path) = &self.annotations {
+            if !is_detection {
+                return Err(EvaluationError::NoBoxes(origin).into());
+            }
+            return detection::compare(rows, summary, path, report, caller);
+        }
+        if let Some(target) = &report {
+            target.write(&report::render(rows, summary)?)?;
+        }
+        if let Some(evaluation) = classification::evaluate(rows, summary)? {
+            return describe(summary, &evaluation, caller);
+        }
+        // Without ground truth, the command succeeds only if it has written a report.
+        if report.is_none() {
+            if is_detection {
+                return Err(EvaluationError::NoAnnotations(origin).into());
+            }
+            return Err(classification::explain_absence(summary).into());
+        }
         if is_detection {
-            return Err(EvaluationError::NoAnnotations(job).into());
+            return detection::survey(rows, summary);
         }
-        return Err(classification::explain_absence(summary).into());
+        let reason = format!("No accuracy: {}", classification::explain_absence(summary));
+        let text = [vec![reason], summary.warnings.clone()].concat().join("\n");
+        command_output(text, with_origin(summary, json!({ "labelled": 0, "accuracy": null })))
     }
-    if is_detection {
-        return detection::survey(stored, summary);
+}
+
+/// Adds the fields that say where the rows come from to a `--json` object.
+fn with_origin(summary: &RowsSummary, mut json: Value) -> Value {
+    match &summary.origin {
+        Origin::Job(job) => json["job"] = json!(job),
+        Origin::Table(name) => {
+            json["job"] = Value::Null;
+            json["table"] = json!(name);
+            json["unmatched"] = json!(summary.unmatched);
+        }
     }
-    let text = format!("No accuracy: {}", classification::explain_absence(summary));
-    command_output(text, json!({ "job": job, "labelled": 0, "accuracy": null }))
+    json
 }
 
 fn describe(
-    summary: &ResultSummary,
+    summary: &RowsSummary,
     evaluation: &Evaluation,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
@@ -82,7 +169,7 @@ fn describe(
     let mut sections =
         vec![overview.join("\n"), text::class_table(evaluation), text::matrix(evaluation)];
     sections.extend(text::mistakes("Most confident mistakes", &evaluation.mistakes));
-    command_output(sections.join("\n\n"), json!({ "job": summary.job }))
+    command_output(sections.join("\n\n"), with_origin(summary, json!({})))
 }
 
 /// Returns the `--json` object of a class. An undefined precision is 0, as in scikit-learn.
@@ -105,14 +192,13 @@ pub(crate) fn mistake_json(Mistake { image, truth, label, confidence }: &Mistake
 /// Prints the `--json` object. The confusion matrix is streamed, because with 10,000 classes it
 /// would take gigabytes as a [`Value`].
 fn print_json(
-    summary: &ResultSummary,
+    summary: &RowsSummary,
     evaluation: &Evaluation,
     caller: &mut Caller,
 ) -> Result<(), CommandError> {
     let mut print =
         |text: String| (caller.print)(text.as_bytes()).map_err(CommandError::from_stdout);
     let fields = json!({
-        "job": summary.job,
         "complete": summary.is_complete,
         "labelled": evaluation.labelled(),
         "unlabelled": unlabelled(summary, evaluation),
@@ -120,10 +206,10 @@ fn print_json(
         "correct": evaluation.correct(),
         "accuracy": accuracy(summary, evaluation),
         "classes": evaluation.classes.iter().map(class_json).collect::<Value>(),
-        "unknown_labels": unknown_labels(evaluation, &summary.labels),
+        "unknown_labels": unknown_labels(evaluation, &summary.classes),
         "mistakes": evaluation.mistakes.iter().map(mistake_json).collect::<Value>(),
     });
-    let mut unclosed = fields.to_string();
+    let mut unclosed = with_origin(summary, fields).to_string();
     // Remove the closing brace, so that the matrix can follow as one more field.
     unclosed.pop();
     print(unclosed + ",\"confusion\":[")?;

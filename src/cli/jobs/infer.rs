@@ -39,6 +39,7 @@ use serde_json::{Value, json};
 use self::submission::Submission;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::jobs::wait;
+use crate::output::accuracy::add_accuracy;
 use crate::output::precision::Suggestion;
 use crate::output::report::ReportFile;
 use crate::output::summary::{self, Pace};
@@ -320,6 +321,7 @@ fn wait_and_write(
     // the user.
     let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
     let mut text = summary::of_file(shown_path, written.bytes, pace);
+    add_accuracy(client, &ended, &mut text, &mut json);
     if limit.is_some()
         && let Some(estimate) = summary::estimate_million(&ended, &written)
     {
@@ -396,6 +398,9 @@ pub enum UsageError {
          `--node private` to run the job on this machine alone"
     )]
     ShareOfCluster,
+    /// `evaluate` was given a job and a dataset.
+    #[error("a job keeps the true labels that it began with: omit --dataset, or name a table")]
+    DatasetOfJob,
     /// The report would replace the table.
     #[error("{0} is given for both --out and --report: name two files")]
     SameOutput(String),

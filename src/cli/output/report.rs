@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 
 use dlc_client::{Client, jobs};
 use dlc_evaluation::report::{self, SIGNATURE};
-use dlc_evaluation::{EndedJob, EvaluationError};
+use dlc_evaluation::{EndedJob, EvaluationError, RowsSummary};
 use dlc_protocol::results::{ResultSummary, Row, RowImage};
 use dlc_protocol::types::JobId;
 use dlc_util::atomic_file::{AtomicFile, WriteError};
@@ -36,7 +36,9 @@ impl ReportFile {
     /// The job's rows cannot be read, or the file cannot be written.
     pub(crate) fn write_job(&self, client: &mut Client, job: JobId) -> Result<(), CommandError> {
         let summary = &jobs::results(client, job)?.summary;
-        Ok(self.write(&report::render(&mut StoredJob { client, summary }, summary)?)?)
+        let page =
+            report::render(&mut StoredJob { client, summary }, &RowsSummary::of_job(summary));
+        Ok(self.write(&page?)?)
     }
 
     /// Writes `page` atomically, and tells the user.

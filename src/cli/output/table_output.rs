@@ -165,6 +165,7 @@ impl TableOutput {
             table.write_row(&row?).map_err(unwrap_error)?;
         }
         table.record_labels(&summary.labels);
+        table.record_threshold(summary.spec.output.threshold);
         table.record_model(rows.model_record(&summary.spec));
         table.describe_coverage(summary.skipped, summary.is_complete);
         let rows = table.row_count();

@@ -1,17 +1,16 @@
 //! Puts the evaluation of a detection job into words, for the terminal and for the report.
 
-use dlc_protocol::results::ResultSummary;
 use dlc_util::terminal::counted;
 
 use super::{
     Annotations, ClassPrecision, Comparison, Metrics, Mismatches, Overview, THRESHOLD_MAX, Tally,
     drawn_confidence_min, threshold,
 };
-use crate::job::incomplete_warning;
 use crate::spelling::list_labels;
+use crate::summary::RowsSummary;
 
 /// Says how much a job without annotations has detected.
-pub fn overview_headline(summary: &ResultSummary, overview: &Overview) -> String {
+pub fn overview_headline(summary: &RowsSummary, overview: &Overview) -> String {
     format!(
         "{} with a confidence of at least {} in {}",
         counted(overview.boxes.values().sum(), "detection"),
@@ -22,8 +21,8 @@ pub fn overview_headline(summary: &ResultSummary, overview: &Overview) -> String
 
 /// Returns warnings about what the counts of detections in `overview` leave out: error rows, and
 /// the inputs that an incomplete job has not reached.
-pub fn overview_warnings(summary: &ResultSummary, overview: &Overview) -> Vec<String> {
-    let mut warnings = Vec::from_iter(incomplete_warning(summary));
+pub fn overview_warnings(summary: &RowsSummary, overview: &Overview) -> Vec<String> {
+    let mut warnings = summary.warnings.clone();
     warnings.extend(describe(&overview.errors, "Not shown", "error row", ""));
     warnings
 }
@@ -37,7 +36,7 @@ pub fn ratio(value: impl Into<Option<f64>>) -> String {
 pub fn headline(comparison: &Comparison) -> String {
     match comparison.metrics.map {
         Some(map) => format!("mAP: {} (COCO, IoU 0.50 to 0.95)", ratio(map)),
-        None => "No mAP: the images of this job have no annotated objects.".into(),
+        None => "No mAP: the evaluated images have no annotated objects.".into(),
     }
 }
 
@@ -64,11 +63,11 @@ pub fn objects(comparison: &Comparison) -> u64 {
 
 /// Returns the reasons why the measured mAP may misrepresent the model on this dataset.
 pub fn warnings(
-    summary: &ResultSummary,
+    summary: &RowsSummary,
     annotations: &Annotations,
     comparison: &Comparison,
 ) -> Vec<String> {
-    let mut warnings = Vec::from_iter(incomplete_warning(summary));
+    let mut warnings = summary.warnings.clone();
     let threshold = threshold(summary);
     if threshold > THRESHOLD_MAX {
         warnings.push(format!(
@@ -105,15 +104,14 @@ fn describe(tally: &Tally, effect: &str, noun: &str, cause: &str) -> Option<Stri
         .then(|| format!("{effect}: {}{cause}, such as {example:?}.", counted(*count, noun)))
 }
 
-fn label_warnings(summary: &ResultSummary, comparison: &Comparison) -> Vec<String> {
+fn label_warnings(summary: &RowsSummary, comparison: &Comparison) -> Vec<String> {
     let mut warnings = Vec::new();
     let unknown = unknown_labels(summary, comparison);
     if !unknown.is_empty() {
         warnings.push(format!(
-            "The model {} lacks {}: {}. Labels must match exactly, so their AP is 0.",
-            summary.spec.model.name,
-            counted(unknown.len() as u64, "true label"),
-            list_labels(&unknown, &summary.labels)
+            "{}: {}. Labels must match exactly, so their AP is 0.",
+            summary.describe_lack(unknown.len()),
+            list_labels(&unknown, summary.classes.labels())
         ));
     }
     let foreign = &comparison.mismatches.foreign_labels;
@@ -128,7 +126,7 @@ fn label_warnings(summary: &ResultSummary, comparison: &Comparison) -> Vec<Strin
 }
 
 /// Returns the labels of the annotated classes that are not among the model's labels.
-pub fn unknown_labels<'a>(summary: &ResultSummary, comparison: &'a Comparison) -> Vec<&'a str> {
-    let is_unknown = |class: &&ClassPrecision| !summary.labels.contains(&class.label);
+pub fn unknown_labels<'a>(summary: &RowsSummary, comparison: &'a Comparison) -> Vec<&'a str> {
+    let is_unknown = |class: &&ClassPrecision| !summary.classes.labels().contains(&class.label);
     comparison.classes.iter().filter(is_unknown).map(|class| class.label.as_str()).collect()
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use askama::Template;
-use dlc_protocol::results::ResultSummary;
 
 use super::page::{self, Head};
 use crate::detection::findings::{details, headline, overview_headline, overview_warnings, ratio};
 use crate::detection::{BoxKind, ClassPrecision, Comparison, Overview, drawn_confidence_min};
 use crate::job::EndedJob;
+use crate::summary::RowsSummary;
 use crate::tile::{Figure, Size, Tile};
 
 const LEGEND: [(BoxKind, &str); 6] = [
@@ -40,7 +40,7 @@ struct OverviewReport<'a> {
 /// Renders the HTML report that compares a job's detections with the ground-truth boxes.
 pub fn render_comparison(
     job: &mut impl EndedJob,
-    summary: &ResultSummary,
+    summary: &RowsSummary,
     comparison: &Comparison,
     warnings: &[String],
 ) -> String {
@@ -58,7 +58,7 @@ pub fn render_comparison(
 /// Renders the report of a job without annotations.
 pub(super) fn render_overview(
     job: &mut impl EndedJob,
-    summary: &ResultSummary,
+    summary: &RowsSummary,
     overview: &Overview,
 ) -> String {
     let head = Head {

@@ -1,10 +1,10 @@
 //! What all reports share: each is a self-contained HTML file without scripts.
 
 use askama::Template;
-use dlc_protocol::results::ResultSummary;
 use dlc_util::progress;
 
 use crate::job::EndedJob;
+use crate::summary::RowsSummary;
 use crate::tile::{Figure, Palette, Size, Thumbnail, Tile};
 
 /// The first bytes of every report. They identify a file as a report that may be overwritten.
@@ -13,7 +13,7 @@ pub(super) const STYLE: &str = include_str!("../web/report.css");
 
 /// What a report says before its first section.
 pub(super) struct Head<'a> {
-    pub(super) summary: &'a ResultSummary,
+    pub(super) summary: &'a RowsSummary,
     pub(super) headline: Option<String>,
     pub(super) remarks: Vec<String>,
     pub(super) warnings: Vec<String>,

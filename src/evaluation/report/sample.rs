@@ -42,7 +42,7 @@ pub(super) fn render<J: EndedJob>(
             }
         } else if (tiles.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
             // The sample has fallen behind an even spread of `IMAGES_MAX` rows over the table.
-            tiles.push(Tile::new(row, &summary.spec.output));
+            tiles.push(Tile::new(row, &summary.output));
         }
         Ok(())
     })?;

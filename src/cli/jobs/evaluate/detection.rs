@@ -4,14 +4,14 @@ use dlc_evaluation::detection::findings::{
     self, details, headline, objects, ratio, unknown_labels, warnings,
 };
 use dlc_evaluation::detection::{self, Annotations, ClassPrecision, Comparison};
-use dlc_evaluation::report;
-use dlc_protocol::results::ResultSummary;
+use dlc_evaluation::{EndedJob, RowsSummary, report};
 use dlc_util::terminal::notice;
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
 use super::text::{LABEL_CHARS_MAX, shorten};
-use crate::output::report::{ReportFile, StoredJob};
+use super::with_origin;
+use crate::output::report::ReportFile;
 use crate::output::tables;
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
@@ -24,8 +24,8 @@ const CLASSES_SHOWN_MAX: usize = 100;
 /// The annotations are unusable or name none of the job's images, the rows are unreadable, or the
 /// report cannot be written.
 pub(super) fn compare(
-    job: &mut StoredJob,
-    summary: &ResultSummary,
+    job: &mut impl EndedJob<Error = CommandError>,
+    summary: &RowsSummary,
     path: &str,
     report: Option<ReportFile>,
     caller: &Caller,
@@ -42,7 +42,7 @@ pub(super) fn compare(
     }
     let overview = [vec![headline(&comparison)], details(&comparison), warnings].concat();
     let text = format!("{}\n\n{}", overview.join("\n"), class_table(&comparison.classes));
-    command_output(text, to_json(summary, &comparison))
+    command_output(text, with_origin(summary, to_json(summary, &comparison)))
 }
 
 /// Reports how many boxes a detection job has found, for use when there is no ground truth.
@@ -50,8 +50,8 @@ pub(super) fn compare(
 /// # Errors
 /// The rows are unreadable.
 pub(super) fn survey(
-    job: &mut StoredJob,
-    summary: &ResultSummary,
+    job: &mut impl EndedJob<Error = CommandError>,
+    summary: &RowsSummary,
 ) -> Result<CommandOutput, CommandError> {
     let overview = detection::survey(job, summary)?;
     let boxes: u64 = overview.boxes.values().sum();
@@ -60,10 +60,11 @@ pub(super) fn survey(
     let warnings = findings::overview_warnings(summary, &overview);
     let advice = "For the mAP, give the true boxes with --annotations FILE.json".into();
     let json = json!({
-        "job": summary.job, "complete": summary.is_complete, "rows": summary.rows,
+        "complete": summary.is_complete, "rows": summary.rows,
         "errors": overview.errors.count, "detections": boxes, "threshold": decimal(confidence_min),
     });
-    command_output([vec![headline], warnings, vec![advice]].concat().join("\n"), json)
+    let text = [vec![headline], warnings, vec![advice]].concat().join("\n");
+    command_output(text, with_origin(summary, json))
 }
 
 /// Renders the average precision (AP) of each class, or of the weakest classes if there are many.
@@ -92,10 +93,9 @@ fn class_json(ClassPrecision { label, support, ap, ap50 }: &ClassPrecision) -> V
     json!({ "label": label, "ap": ap, "ap50": ap50, "support": support })
 }
 
-fn to_json(summary: &ResultSummary, comparison: &Comparison) -> Value {
+fn to_json(summary: &RowsSummary, comparison: &Comparison) -> Value {
     let Comparison { images, detections, metrics, classes, mismatches, .. } = comparison;
     json!({
-        "job": summary.job,
         "complete": summary.is_complete,
         "threshold": decimal(detection::threshold(summary)),
         "map": metrics.map,

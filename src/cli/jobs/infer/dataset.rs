@@ -180,6 +180,29 @@ fn examine(
     Ok(source.format())
 }
 
+/// Resolves a `dataset` that this process reads itself: a path, an `s3://` address, or `-`.
+///
+/// # Errors
+/// `dataset` names no files.
+pub(crate) fn resolve_without_node(dataset: &str) -> Result<Dataset, LocalDatasetError> {
+    if dataset == STDIN {
+        return read_stdin(&Selection::default());
+    }
+    check_scheme(dataset)?;
+    let name = if is_in_bucket(dataset) { dataset.into() } else { resolve_local(dataset)? };
+    Ok(Dataset { name, unshared: None })
+}
+
+/// Returns the local `dataset` with the real path of its directory.
+fn resolve_local(dataset: &str) -> Result<String, LocalDatasetError> {
+    let (directory, glob) = split(dataset);
+    let real = real_directory(&directory)?;
+    if glob.is_some() && !has_match(&directory, glob.as_deref()) {
+        return Err(LocalDatasetError::NoMatch(dataset.into()));
+    }
+    Ok(join_glob(&real, glob.as_deref()))
+}
+
 /// Lists the images of `dataset`, which is `selection` below the absolute `directory`.
 fn list_images(
     dataset: &str,
@@ -303,11 +326,7 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
     if node == NodeKind::Lasting {
         return resolve_shared(client, &directory, glob);
     }
-    let real = real_directory(&directory)?;
-    if glob.is_some() && !has_match(&directory, glob) {
-        return Err(LocalDatasetError::NoMatch(dataset.into()).into());
-    }
-    Ok(join_glob(&real, glob))
+    Ok(resolve_local(dataset)?)
 }
 
 /// Returns the directory of `dataset`, and the glob below it. Whatever exists on this machine is

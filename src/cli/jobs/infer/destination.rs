@@ -23,6 +23,7 @@ use super::UsageError;
 use super::submission::Submission;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::jobs::wait;
+use crate::output::accuracy::add_accuracy;
 use crate::output::precision::Suggestion;
 use crate::output::report::ReportFile;
 use crate::output::summary;
@@ -129,6 +130,7 @@ pub(super) fn wait_for_parts(
         verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
     }
     let mut text = summary::of_parts(&ended, out, seconds);
+    add_accuracy(client, &ended, &mut text, &mut json);
     if caller.node == NodeKind::Lasting {
         text += &summary::locate_table(&ended);
     }

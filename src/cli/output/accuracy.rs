@@ -1,0 +1,56 @@
+//! The accuracy with which `infer` ends, if the dataset's labels are the model's classes.
+
+use dlc_client::{Client, jobs};
+use dlc_evaluation::metrics::describe_accuracy;
+use dlc_evaluation::{RowsSummary, classification};
+use dlc_protocol::client::JobSummary;
+use serde_json::{Value, json};
+
+use crate::output::report::StoredJob;
+
+/// A table that has rows of earlier runs is read again for its accuracy only up to these sizes,
+/// which take less than a second.
+const REREAD_ROWS_MAX: u64 = 100_000;
+const REREAD_BYTES_MAX: u64 = 16 << 20;
+
+/// How many of a table's labelled rows are correct.
+struct Score {
+    correct: u64,
+    labelled: u64,
+}
+
+/// Adds the accuracy of the table of a completed job to the summary `text` and to `json`.
+pub(crate) fn add_accuracy(
+    client: &mut Client,
+    ended: &JobSummary,
+    text: &mut String,
+    json: &mut Value,
+) {
+    let score = score(client, ended);
+    json["accuracy"] =
+        json!(score.as_ref().map(|score| score.correct as f64 / score.labelled as f64));
+    if let Some(Score { correct, labelled }) = score {
+        *text += &format!("\n{}", describe_accuracy(correct, labelled, "labelled image"));
+    }
+}
+
+fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Option<Score> {
+    let table = info.parts.as_ref().and_then(|(_, progress)| progress.table.as_ref());
+    // The job has counted only the rows that it has computed.
+    let Some(table) = table.filter(|table| info.run().is_none_or(|run| run.computed != table.rows))
+    else {
+        let accuracy = info.accuracy.as_ref().filter(|accuracy| accuracy.ratio().is_some())?;
+        return Some(Score { correct: accuracy.correct, labelled: accuracy.labelled });
+    };
+    let is_small = table.rows <= REREAD_ROWS_MAX && table.bytes <= REREAD_BYTES_MAX;
+    if !is_small || !info.output.kind.is_classifier() {
+        return None;
+    }
+    // The table is complete, so the command does not fail if the rows cannot be read.
+    let stored = &jobs::results(client, info.job).ok()?.summary;
+    let summary = RowsSummary::of_job(stored);
+    let mut job = StoredJob { client, summary: stored };
+    let evaluation = classification::evaluate(&mut job, &summary).ok()??;
+    classification::accuracy(&summary, &evaluation)?;
+    Some(Score { correct: evaluation.correct(), labelled: evaluation.labelled() })
+}

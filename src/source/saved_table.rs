@@ -1,0 +1,207 @@
+//! Reads a table of results without a cluster: a single file or a directory of parts, on this
+//! machine or in a bucket.
+
+pub(crate) mod files;
+
+use std::io;
+use std::sync::Arc;
+
+use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::source::listing::{ByteRange, FilePart, RelativePath};
+use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, PartIndex};
+use dlc_table::{ReadError, TableFile, TableFormat, TableReader};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use self::files::{OpenError, TableFiles};
+use crate::error::{FileError, SourceError};
+use crate::store::Store;
+
+/// The maximum size of `_manifest.json`, in bytes.
+const MANIFEST_BYTES_MAX: u64 = 64 << 20;
+
+/// A table of results cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the table {path}: {fault}")]
+pub struct SavedTableError {
+    /// The table as the user has named it, or the file in it that is at fault.
+    path: String,
+    fault: Box<Fault>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error("{0}: restore it, or delete it and run `infer` again")]
+    Damaged(DamagedPart),
+    #[error("it is malformed: {0}")]
+    Manifest(serde_json::Error),
+    #[error("it has no Parquet files: name the file or the directory that `infer --out` wrote")]
+    NoFiles,
+}
+
+/// What a table records about the job that has written it. CSV and JSON Lines record nothing.
+#[derive(Debug, Default)]
+pub struct RecordedJob {
+    /// The name of the model.
+    pub model: Option<String>,
+    /// The digest of the model's files.
+    pub digest: Option<String>,
+    /// The classes of the model.
+    pub classes: Option<Vec<String>>,
+    /// The value of `--threshold`.
+    pub threshold: Option<f32>,
+    /// The number of rows that a completed run has left in a directory.
+    pub rows: Option<u64>,
+    /// Whether the job is still running, was cancelled or has failed.
+    pub is_unfinished: bool,
+    /// Whether `--allow-change model` has continued the table.
+    pub has_earlier_models: bool,
+}
+
+/// What a reader needs of `_manifest.json`.
+#[derive(Deserialize)]
+struct Manifest {
+    complete: bool,
+    rows: Option<u64>,
+    #[serde(default)]
+    options: ManifestOptions,
+    #[serde(default)]
+    earlier_models: Vec<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+struct ManifestOptions {
+    threshold: Option<String>,
+}
+
+/// An open table of results. All its methods may block.
+pub struct SavedTable {
+    /// The table, as the user has named it.
+    name: String,
+    /// The files, of which there is at least one.
+    files: TableFiles,
+}
+
+impl SavedTable {
+    /// Lists the files of the table `name`, and verifies the digests of its parts.
+    ///
+    /// # Errors
+    /// The table is missing or inaccessible, has no files, or has a damaged part.
+    pub fn open(name: &str) -> Result<SavedTable, SavedTableError> {
+        let failed = |fault: Fault| SavedTableError { path: name.into(), fault: fault.into() };
+        let files = TableFiles::open(name).map_err(|error| failed(error.into()))?;
+        if files.files.is_empty() {
+            return Err(failed(Fault::NoFiles));
+        }
+        let table = SavedTable { name: name.into(), files };
+        for file in &table.files.files {
+            verify(&*table.files.store, file).map_err(|fault| table.error(&file.path, fault))?;
+        }
+        Ok(table)
+    }
+
+    /// Returns what the newest file and the manifest say about the table's job.
+    ///
+    /// # Errors
+    /// One of these files is unreadable or malformed.
+    pub fn recorded_job(&self) -> Result<RecordedJob, SavedTableError> {
+        let metadata = self.newest().read(|reader| Ok(reader.metadata().clone()))?;
+        let classes = metadata.get("dlc.labels");
+        let mut job = RecordedJob {
+            model: metadata.get("model").cloned(),
+            digest: metadata.get("digest").cloned(),
+            classes: classes.and_then(|list| json::parse(list.as_bytes(), JsonKind::Settings).ok()),
+            threshold: metadata.get("threshold").and_then(|text| text.parse().ok()),
+            is_unfinished: metadata.get("complete").is_some_and(|text| text == "false"),
+            ..RecordedJob::default()
+        };
+        let path = RelativePath(DestinationFile::Manifest.to_string().as_bytes().into());
+        if let Some(manifest) =
+            self.read_manifest(&path).map_err(|fault| self.error(&path, fault))?
+        {
+            job.threshold = manifest.options.threshold.and_then(|text| text.parse().ok());
+            job.rows = manifest.rows;
+            job.is_unfinished = !manifest.complete;
+            job.has_earlier_models = !manifest.earlier_models.is_empty();
+        }
+        Ok(job)
+    }
+
+    fn read_manifest(&self, path: &RelativePath) -> Result<Option<Manifest>, Fault> {
+        if !self.files.is_directory {
+            return Ok(None);
+        }
+        match self.files.store.read_whole(path, MANIFEST_BYTES_MAX) {
+            Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => Ok(None),
+            content => json::parse(&content?, JsonKind::Table).map_err(Fault::Manifest),
+        }
+    }
+
+    /// Iterates over the table's files. Newer parts come first, because their rows replace the rows
+    /// of older parts.
+    pub fn files(&self) -> impl Iterator<Item = SavedFile<'_>> {
+        self.files.files.iter().rev().map(|file| SavedFile { table: self, file })
+    }
+
+    /// Returns the first of [`SavedTable::files`].
+    pub fn newest(&self) -> SavedFile<'_> {
+        self.files().next().expect("`open` refuses a table without files")
+    }
+
+    fn error(&self, file: &RelativePath, fault: Fault) -> SavedTableError {
+        let mut path = self.name.clone();
+        if self.files.is_directory {
+            path = format!("{}/{file}", path.trim_end_matches('/'));
+        }
+        SavedTableError { path, fault: fault.into() }
+    }
+}
+
+/// One file of a [`SavedTable`].
+pub struct SavedFile<'a> {
+    table: &'a SavedTable,
+    file: &'a FilePart,
+}
+
+impl SavedFile<'_> {
+    /// Opens the file, and passes it to `read`.
+    ///
+    /// # Errors
+    /// The file is unreadable or malformed, or `read` fails.
+    pub fn read<T>(
+        &self,
+        read: impl FnOnce(TableReader) -> Result<T, ReadError>,
+    ) -> Result<T, SavedTableError> {
+        let store = Arc::clone(&self.table.files.store);
+        let file = self.file.clone();
+        let format = TableFormat::of_path(file.path.as_path()).unwrap_or(TableFormat::Parquet);
+        let content = TableFile::new(file.stamp.bytes, move |ByteRange { offset, length }| {
+            store.read(&file.part(offset, length)).map_err(io::Error::other)
+        });
+        TableReader::open(content, format).and_then(read).map_err(|error| self.error(error))
+    }
+
+    /// Adds the file's name to an `error` of its reader.
+    pub fn error(&self, error: ReadError) -> SavedTableError {
+        self.table.error(&self.file.path, error.into())
+    }
+}
+
+/// Checks the digest of `file` if it is a part, because its Parquet pages have no checksums.
+fn verify(store: &dyn Store, file: &FilePart) -> Result<(), Fault> {
+    if !matches!(DestinationFile::parse(&file.path.to_string()), Some(DestinationFile::Part(_))) {
+        return Ok(());
+    }
+    match PartIndex::of_file(&store.read_whole(&file.path, PART_BYTES_MAX)?) {
+        // A part that another program has rewritten is an ordinary Parquet file.
+        Ok(_) | Err(DamagedPart::NoIndex) => Ok(()),
+        Err(damage) => Err(Fault::Damaged(damage)),
+    }
+}

@@ -1,0 +1,83 @@
+//! Finds the files of a table of results.
+
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use dlc_protocol::source::address::{is_in_bucket, normalize_root};
+use dlc_protocol::source::listing::{FilePart, RelativePath};
+use dlc_table::TableFormat;
+
+use crate::directory::Root;
+use crate::error::{RootError, ShareError, SourceError};
+use crate::glob::Glob;
+use crate::shares::Shares;
+use crate::store::{Entry, EntryKind, Store};
+
+/// Why the files of a table cannot be listed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error(transparent)]
+    Share(#[from] ShareError),
+    #[error(transparent)]
+    Root(#[from] RootError),
+    #[error("{0}: {1}")]
+    File(RelativePath, SourceError),
+}
+
+/// The files of a table.
+pub(crate) struct TableFiles {
+    pub(crate) store: Arc<dyn Store>,
+    /// A single file, or the Parquet files of a directory with the oldest part first.
+    pub(crate) files: Vec<FilePart>,
+    pub(crate) is_directory: bool,
+}
+
+impl TableFiles {
+    /// Opens `table`, which is a file or a directory, on this machine or in a bucket. May block.
+    pub(crate) fn open(table: &str) -> Result<TableFiles, OpenError> {
+        if is_single_file(table) { open_file(table) } else { open_directory(table) }
+    }
+}
+
+/// Returns whether `table` names a file, and not a directory of parts.
+pub(crate) fn is_single_file(table: &str) -> bool {
+    let path = Path::new(table);
+    !table.ends_with('/') && !path.is_dir() && TableFormat::of_path(path).is_ok()
+}
+
+fn open_store(directory: &str) -> Result<Arc<dyn Store>, OpenError> {
+    if !is_in_bucket(directory) {
+        return Ok(Arc::new(Root::local(Path::new(directory))?));
+    }
+    let root = normalize_root(directory).ok_or(ShareError::InvalidAddress)?;
+    Ok(Shares::new(&[root.as_str().into()], &[])?.store(&root)?)
+}
+
+fn open_file(table: &str) -> Result<TableFiles, OpenError> {
+    let (directory, name) = table.rsplit_once('/').unwrap_or((".", table));
+    let store = open_store(&format!("{directory}/"))?;
+    let path = RelativePath(name.as_bytes().into());
+    let stamp = store.stamp(&path).map_err(|cause| OpenError::File(path.clone(), cause))?;
+    Ok(TableFiles { store, files: vec![FilePart::whole(path, stamp)], is_directory: false })
+}
+
+fn open_directory(table: &str) -> Result<TableFiles, OpenError> {
+    let store = open_store(table)?;
+    let glob = Glob::new("*.parquet").expect("a valid glob");
+    let mut files = Vec::new();
+    for entry in store.clone().list(None, Some(glob))? {
+        let Entry { path, kind } = entry?;
+        // Parquet readers ignore such names, for example `_removed/`.
+        if path.as_path().as_os_str().as_bytes().starts_with(b"_") {
+            continue;
+        }
+        match kind {
+            EntryKind::File(stamp) => files.push(FilePart::whole(path, stamp)),
+            EntryKind::Failed(cause) => return Err(OpenError::File(path, cause.into())),
+            EntryKind::Skipped(_) => {}
+        }
+    }
+    files.sort();
+    Ok(TableFiles { store, files, is_directory: true })
+}

@@ -1,0 +1,132 @@
+//! Reads the rows of a table again, in any [`TableFormat`], with memory for one batch of rows.
+//!
+//! Unlike [`decode_parquet`](crate::decode_parquet), this accepts a table that another program has
+//! filtered or converted: it finds the columns by their names, and converts their types. The
+//! decoder of Parquet trusts the sizes in a file, so a node must not use this module.
+
+mod conversion;
+mod file;
+mod records;
+
+use std::collections::BTreeMap;
+use std::io;
+
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::results::Row;
+use parquet::errors::ParquetError;
+
+use self::conversion::convert;
+pub use self::file::TableFile;
+use self::records::Header;
+use crate::record::{Record, Value};
+use crate::schema::{Field, Schema};
+use crate::writer::TableFormat;
+
+/// Why a file cannot be read as a table. Each message can follow the file's name and a colon.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The file's bytes cannot be read.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The file is not valid CSV.
+    #[error(transparent)]
+    Csv(#[from] csv::Error),
+    /// The line with this number, from 1, is not a JSON object.
+    #[error("its line {0} is not a row: {1}")]
+    Json(u64, serde_json::Error),
+    /// The file is not valid Parquet.
+    #[error(transparent)]
+    Parquet(#[from] ParquetError),
+    /// A row exceeds the limit on memory.
+    #[error("a row is longer than {} MiB", records::ROW_BYTES_MAX >> 20)]
+    LongRow,
+    /// The file lacks this column.
+    #[error("it has no column `{0}`, so it is not a table that `infer` has written")]
+    MissingColumn(String),
+    /// A value is missing, or has the wrong type.
+    #[error("its row {row} has no valid `{column}`: restore the table, or compute it again")]
+    InvalidValue {
+        /// The number of the row, from 1.
+        row: u64,
+        /// The name of the column.
+        column: String,
+    },
+}
+
+/// An open table.
+pub struct TableReader {
+    file: TableFile,
+    header: Header,
+}
+
+impl TableReader {
+    /// Reads the names of the columns, and the metadata.
+    ///
+    /// # Errors
+    /// The file is unreadable, or does not have this `format`.
+    pub fn open(file: TableFile, format: TableFormat) -> Result<TableReader, ReadError> {
+        Ok(TableReader { header: Header::read(&file, format)?, file })
+    }
+
+    /// Returns the names of the columns, in order. An empty file of JSON Lines has none.
+    pub fn columns(&self) -> &[String] {
+        &self.header.columns
+    }
+
+    /// Returns the metadata of a Parquet file. The text formats have none.
+    pub fn metadata(&self) -> &BTreeMap<String, String> {
+        &self.header.metadata
+    }
+
+    /// Returns the names of the fields of the first struct in `column`, a column of lists. Returns
+    /// `None` if all lists are empty. JSON Lines has no schema that would tell those names.
+    ///
+    /// # Errors
+    /// The file is damaged, or lacks the column.
+    pub fn element_fields(&self, column: &str) -> Result<Option<Vec<String>>, ReadError> {
+        for record in self.header.records(&self.file, &[column])? {
+            if let Some(Value::Fields(fields)) = record?[0].elements().first() {
+                return Ok(Some(fields.iter().map(|(name, _)| name.clone()).collect()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Iterates over the rows, with the results in `schema`. Other columns are ignored. A row's
+    /// `index`, `truth`, `kept` and `identity` are 0 or `None`.
+    ///
+    /// # Errors
+    /// The file is damaged, lacks a column, or has a value that does not fit its column.
+    pub fn rows<'a>(
+        &self,
+        schema: &'a Schema,
+    ) -> Result<impl Iterator<Item = Result<Row, ReadError>> + use<'a>, ReadError> {
+        let mut names = vec![Field::File.name(), Field::Error.name()];
+        names.extend(schema.columns.iter().map(|column| column.name.as_str()));
+        let records = self.header.records(&self.file, &names)?;
+        Ok((1..).zip(records).map(|(row, record)| {
+            let invalid = |column: &str| ReadError::InvalidValue { row, column: column.into() };
+            to_row(schema, &record?).map_err(invalid)
+        }))
+    }
+}
+
+/// Converts the values of `file`, `error` and the columns of `schema`. Returns the name of the
+/// column whose value is invalid, if any.
+fn to_row<'a>(schema: &'a Schema, record: &[Value]) -> Result<Row, &'a str> {
+    let [file, error, results @ ..] = record else { unreachable!("`rows` has selected these") };
+    let outcome = if *error == Value::Null {
+        let mut values = Vec::new();
+        for (column, value) in schema.columns.iter().zip(results) {
+            values.resize(values.len().max(column.position + 1), Value::Null);
+            values[column.position] = convert(&column.kind, value).ok_or(&*column.name)?;
+        }
+        Record(values).encode()
+    } else {
+        Outcome::Error(error.to_text().ok_or(Field::Error.name())?)
+    };
+    // The error row of a list's null entry has an empty name, which CSV cannot tell from a null.
+    let file = if *file == Value::Null { Some(String::new()) } else { file.to_text() };
+    let file = file.ok_or(Field::File.name())?;
+    Ok(Row { index: 0, file, truth: None, kept: None, outcome, identity: None })
+}

@@ -1,0 +1,205 @@
+//! Reads some columns of a file in any format, as values that have the form of kept values.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{BufRead, Read as _};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use arrow_array::RecordBatch;
+use dlc_protocol::encoding::json::{self, JsonKind};
+use parquet::arrow::ProjectionMask;
+use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ParquetRecordBatchReaderBuilder};
+use parquet::errors::ParquetError;
+use parquet::file::metadata::ParquetMetaDataReader;
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde_json::Value as Json;
+
+use super::ReadError;
+use super::file::TableFile;
+use crate::arrow::file_schema::FileSchema;
+use crate::arrow::values::kept_value;
+use crate::record::Value;
+use crate::text::unescape_formula;
+use crate::writer::TableFormat;
+
+/// The maximum size of a row of CSV or JSON Lines. Its values take at most 4 MiB in binary.
+pub(super) const ROW_BYTES_MAX: u64 = 128 << 20;
+/// About this many bytes of Parquet are decoded at once, and at most this many rows.
+const BATCH_BYTES: u64 = 1 << 20;
+const BATCH_ROWS_MAX: u64 = 1024;
+
+/// For each row, the values of the selected columns. It must not be used after an error.
+type Records = Box<dyn Iterator<Item = Result<Vec<Value>, ReadError>>>;
+
+/// What a file says before its first row.
+pub(super) struct Header {
+    pub(super) columns: Vec<String>,
+    pub(super) metadata: BTreeMap<String, String>,
+    encoding: Encoding,
+}
+
+enum Encoding {
+    Csv,
+    JsonLines,
+    Parquet(ArrowReaderMetadata),
+}
+
+impl Header {
+    pub(super) fn read(file: &TableFile, format: TableFormat) -> Result<Header, ReadError> {
+        let (columns, encoding) = match format {
+            TableFormat::Csv => {
+                let mut reader = csv::Reader::from_reader(file.text().take(ROW_BYTES_MAX));
+                (reader.headers()?.iter().map(String::from).collect(), Encoding::Csv)
+            }
+            TableFormat::JsonLines => {
+                let line = read_line(&mut file.text())?.unwrap_or(b"{}".into());
+                let keys = json::parse(&line, JsonKind::Row);
+                let Keys(keys) = keys.map_err(|cause| ReadError::Json(1, cause))?;
+                (keys, Encoding::JsonLines)
+            }
+            TableFormat::Parquet => return Ok(without_panic(|| Header::of_parquet(file))?),
+        };
+        Ok(Header { columns, metadata: BTreeMap::new(), encoding })
+    }
+
+    fn of_parquet(file: &TableFile) -> Result<Header, ParquetError> {
+        let footer = ParquetMetaDataReader::new().parse_and_finish(file)?;
+        let entries = footer.file_metadata().key_value_metadata().into_iter().flatten();
+        let entries = entries.filter_map(|entry| Some((entry.key.clone(), entry.value.clone()?)));
+        let metadata = entries.collect();
+        let reading = FileSchema::new(footer)?.reading;
+        let columns = reading.schema().fields().iter().map(|field| field.name().clone()).collect();
+        Ok(Header { columns, metadata, encoding: Encoding::Parquet(reading) })
+    }
+
+    /// Reads the columns with these `names`, in that order.
+    pub(super) fn records(&self, file: &TableFile, names: &[&str]) -> Result<Records, ReadError> {
+        let mut positions = Vec::new();
+        for name in names {
+            let position = self.columns.iter().position(|column| column == name);
+            positions.push(position.ok_or_else(|| ReadError::MissingColumn(name.to_string()))?);
+        }
+        let names = Vec::from_iter(names.iter().map(|name| name.to_string()));
+        Ok(match &self.encoding {
+            Encoding::Csv => csv_records(file, positions),
+            Encoding::JsonLines => json_records(file, names),
+            Encoding::Parquet(reading) => parquet_records(file, reading, positions, names)?,
+        })
+    }
+}
+
+/// Reads CSV. The first of `positions` is the column `file`, which is never escaped.
+fn csv_records(file: &TableFile, positions: Vec<usize>) -> Records {
+    let mut reader = csv::Reader::from_reader(file.text().take(0));
+    let mut record = csv::StringRecord::new();
+    let mut read = move || {
+        reader.get_mut().set_limit(ROW_BYTES_MAX);
+        let has_record = reader.read_record(&mut record);
+        if reader.get_ref().limit() == 0 {
+            return Err(ReadError::LongRow);
+        }
+        let value = |(index, position): (usize, &usize)| match &record[*position] {
+            "" => Value::Null,
+            name if index == 0 => Value::Text(name.into()),
+            text => Value::Text(unescape_formula(text).into()),
+        };
+        Ok(has_record?.then(|| positions.iter().enumerate().map(value).collect()))
+    };
+    Box::new(std::iter::from_fn(move || read().transpose()))
+}
+
+fn json_records(file: &TableFile, names: Vec<String>) -> Records {
+    let mut text = file.text();
+    let lines = std::iter::from_fn(move || read_line(&mut text).transpose());
+    Box::new((1..).zip(lines).map(move |(number, line)| {
+        // The tree of a row can be as large as that of a model's settings.
+        let row = json::parse::<BTreeMap<String, Json>>(&line?, JsonKind::Settings);
+        let mut row = row.map_err(|cause| ReadError::Json(number, cause))?;
+        Ok(names.iter().map(|name| row.remove(name).map_or(Value::Null, from_json)).collect())
+    }))
+}
+
+/// Returns the next line, or `None` at the end of `text`.
+fn read_line(text: &mut impl BufRead) -> Result<Option<Vec<u8>>, ReadError> {
+    let mut line = Vec::new();
+    match text.take(ROW_BYTES_MAX).read_until(b'\n', &mut line)? as u64 {
+        0 => Ok(None),
+        ROW_BYTES_MAX => Err(ReadError::LongRow),
+        _ => Ok(Some(line)),
+    }
+}
+
+fn from_json(json: Json) -> Value {
+    match json {
+        Json::Null => Value::Null,
+        Json::Bool(value) => Value::Boolean(value),
+        Json::Number(number) => number.as_f64().map_or(Value::Null, Value::Double),
+        Json::String(text) => Value::Text(text),
+        Json::Array(elements) => Value::List(elements.into_iter().map(from_json).collect()),
+        Json::Object(fields) => {
+            Value::Fields(fields.into_iter().map(|(name, json)| (name, from_json(json))).collect())
+        }
+    }
+}
+
+/// The keys of a JSON object in their order, which a map would lose.
+struct Keys(Vec<String>);
+
+impl<'de> Deserialize<'de> for Keys {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Keys, D::Error> {
+        deserializer.deserialize_map(Keys(Vec::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for Keys {
+    type Value = Keys;
+
+    fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut object: A) -> Result<Keys, A::Error> {
+        while let Some((key, IgnoredAny)) = object.next_entry()? {
+            self.0.push(key);
+        }
+        Ok(self)
+    }
+}
+
+fn parquet_records(
+    file: &TableFile,
+    reading: &ArrowReaderMetadata,
+    positions: Vec<usize>,
+    names: Vec<String>,
+) -> Result<Records, ParquetError> {
+    let mut row_bytes = 1;
+    for group in reading.metadata().row_groups() {
+        let average = group.total_byte_size().checked_div(group.num_rows()).unwrap_or(0);
+        row_bytes = average.unsigned_abs().max(row_bytes);
+    }
+    let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(file.clone(), reading.clone())
+        .with_projection(ProjectionMask::roots(reading.parquet_schema(), positions))
+        .with_batch_size((BATCH_BYTES / row_bytes).clamp(1, BATCH_ROWS_MAX) as usize);
+    let mut reader = without_panic(|| builder.build())?;
+    let mut next_batch = move || without_panic(|| Ok(reader.next().transpose()?));
+    let batches = std::iter::from_fn(move || next_batch().transpose());
+    Ok(Box::new(batches.flat_map(move |batch| match batch {
+        Ok(batch) => Vec::from_iter((0..batch.num_rows()).map(|row| select(&batch, row, &names))),
+        Err(error) => vec![Err(error.into())],
+    })))
+}
+
+fn select(batch: &RecordBatch, row: usize, names: &[String]) -> Result<Vec<Value>, ReadError> {
+    let mut values = Vec::new();
+    for name in names {
+        let value = batch.column_by_name(name).and_then(|array| kept_value(array, row));
+        values.push(value.ok_or_else(|| ReadError::MissingColumn(name.clone()))?);
+    }
+    Ok(values)
+}
+
+/// Runs `decode`, and reports a panic as damage. The decoder asserts some properties of its input.
+fn without_panic<T>(decode: impl FnOnce() -> Result<T, ParquetError>) -> Result<T, ParquetError> {
+    let damaged = |_| Err(ParquetError::General("its structure is inconsistent".into()));
+    catch_unwind(AssertUnwindSafe(decode)).unwrap_or_else(damaged)
+}

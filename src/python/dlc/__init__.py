@@ -29,6 +29,7 @@ from ._errors import (
     UnavailableError,
     UnsupportedModelError,
 )
+from ._evaluate import evaluate
 from ._gallery import Gallery, show
 from ._infer import infer, infer_batches
 from ._model import Model
@@ -60,6 +61,7 @@ __all__ = [
     "UnsupportedModelError",
     "connect",
     "embed_text",
+    "evaluate",
     "infer",
     "infer_batches",
     "show",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Iterator, overload
 from . import _inputs, _temporary
 from ._cluster import BATCH_ROWS, Cluster, as_destination, check_rows, read_batches, read_table
 from ._errors import DlcError, InvalidInputError
-from ._options import Options, model_argument
+from ._options import Options, model_argument, path_arguments
 from ._summary import Summary, summarize
 
 if TYPE_CHECKING:
@@ -24,7 +24,12 @@ if TYPE_CHECKING:
 
 @overload
 def infer(
-    model: PathLike, inputs: Any, *, progress: bool | None = None, **options: Unpack[Options]
+    model: PathLike,
+    inputs: Any,
+    *,
+    report: PathLike | None = None,
+    progress: bool | None = None,
+    **options: Unpack[Options],
 ) -> pa.Table: ...
 
 
@@ -34,6 +39,7 @@ def infer(
     inputs: Any,
     *,
     out: PathLike,
+    report: PathLike | None = None,
     progress: bool | None = None,
     **options: Unpack[Options],
 ) -> Summary: ...
@@ -44,6 +50,7 @@ def infer(
     inputs: Any,
     *,
     out: PathLike | None = None,
+    report: PathLike | None = None,
     progress: bool | None = None,
     **options: Unpack[Options],
 ) -> pa.Table | Summary:
@@ -65,6 +72,8 @@ def infer(
             that it lacks are computed, and the result is then a `Summary`.
         progress: Whether to draw progress bars. The default draws them on a terminal and in a
             notebook. `False` also hides the notices.
+        report: Where to write an HTML page with a sample of the results, and with the accuracy
+            and the mistakes if the inputs have true labels.
         options: See `Options`.
 
     Returns:
@@ -81,8 +90,9 @@ def infer(
     with _temporary.directory() as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=out is None)
+        extra += path_arguments(report=report)
         if out is None:
-            with _rows_file(model_name, dataset, scratch, progress) as file:
+            with _rows_file(model_name, dataset, extra, scratch, progress) as file:
                 return dataset.complete(read_table(file), 0)
         if dataset.is_temporary:
             raise InvalidInputError(
@@ -110,7 +120,7 @@ def infer_batches(
     with _temporary.directory() as directory:
         scratch = Path(directory)
         dataset = _inputs.prepare(inputs, options, scratch, returns_rows=True)
-        with _rows_file(model_name, dataset, scratch, progress) as file:
+        with _rows_file(model_name, dataset, [], scratch, progress) as file:
             offset = 0
             for batch in read_batches(file, rows):
                 yield dataset.complete(batch, offset)
@@ -119,12 +129,12 @@ def infer_batches(
 
 @contextmanager
 def _rows_file(
-    model: str, dataset: _inputs.Dataset, scratch: Path, progress: bool | None
+    model: str, dataset: _inputs.Dataset, extra: list[str], scratch: Path, progress: bool | None
 ) -> Iterator[Path]:
     """Runs the job, and yields its Parquet file. If a later step fails, the file is preserved."""
     file = scratch / "rows.parquet"
     try:
-        ended = Cluster()._infer(model, dataset, [f"--out={file}"], scratch, progress)
+        ended = Cluster()._infer(model, dataset, [f"--out={file}", *extra], scratch, progress)
         rows = summarize(ended, dataset.errors).rows
         # The columns that `keep` copies are matched with the result rows by position.
         if dataset.kept is not None and rows != dataset.kept.num_rows:

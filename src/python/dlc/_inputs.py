@@ -5,7 +5,7 @@
 | a text or a path | itself |
 | a list of shards or directories | a glob with their names |
 | a list or a table of paths and addresses | `-`, with a Parquet list on standard input |
-| a list or a table of images | a temporary directory with one file per row |
+| a list or a table of images | a temporary directory with one file per row, and `labels.csv` |
 
 A cell that cannot be used becomes a null in that list, or an empty file in that directory. The job
 then gives that cell an error row, into which `Dataset.complete` writes the real cause.
@@ -26,6 +26,7 @@ from ._batches import Batch, to_batch
 from ._cells import Cell, Unusable, from_arrow, locate
 from ._companions import append_columns, append_index, index_of
 from ._errors import InvalidInputError
+from ._labels import class_metadata, write_labels
 from ._options import Options, as_list, check_names
 from ._shards import to_glob
 from ._tables import check_columns, check_image_type, find_column, find_images_in_memory, is_text
@@ -180,7 +181,7 @@ def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
         elif name in (*keep, "label"):
             columns[name] = values
     file = scratch / "list.parquet"
-    pq.write_table(pa.table(columns), file)
+    pq.write_table(pa.table(columns, metadata=class_metadata(table.schema)), file)
     return file
 
 
@@ -214,9 +215,14 @@ def _write_images(batch: Batch, column: str, directory: Path) -> dict[int, str]:
         if isinstance(image, Unusable):
             errors[row] = image.reason
             image = b""
-        # Decoders go by the content, so the extension only marks each file as an input.
-        (directory / f"{row:09}.jpg").write_bytes(image)
+        (directory / _file_of_row(row)).write_bytes(image)
+    write_labels(batch.table, _file_of_row, directory)
     return errors
+
+
+def _file_of_row(row: int) -> str:
+    # Decoders go by the content, so the extension only marks each file as an input.
+    return f"{row:09}.jpg"
 
 
 def _read_image(path: Path) -> bytes | Unusable:

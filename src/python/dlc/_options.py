@@ -113,6 +113,12 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
     return arguments
 
 
+def path_arguments(**paths: str | os.PathLike[str] | None) -> list[str]:
+    """Returns `--NAME=PATH` for each of the `paths` that is given."""
+    given = {name: path for name, path in paths.items() if path is not None}
+    return [f"--{name}={os.path.expanduser(path)}" for name, path in given.items()]
+
+
 def as_list(names: Any) -> list[str]:
     """Converts one name, several names or `None` to a list."""
     return [names] if isinstance(names, str) else list(names or [])

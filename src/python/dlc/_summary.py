@@ -40,6 +40,9 @@ class Summary(NamedTuple):
     # With `out`: the results that have moved to `_removed/`, because their inputs have vanished.
     # With `append`, these are the results that newer rows have replaced.
     removed: int = 0
+    # After `infer`: the share of the labelled rows that are correct, if the true labels are the
+    # model's classes.
+    accuracy: float | None = None
 
 
 def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
@@ -51,7 +54,7 @@ def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
     computed = ended.get("computed", ended["count"])
     rows = ended.get("rows", computed)
     counts = {name: ended.get(name, 0) for name in ["errors", "skipped", "stale", "removed"]}
-    summary = Summary(ended["job"], rows, computed, **counts)
+    summary = Summary(ended["job"], rows, computed, **counts, accuracy=ended.get("accuracy"))
     omissions = ended["omissions"]
     if summary.errors:
         text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"

@@ -1,0 +1,72 @@
+"""Compares a table of results with true labels or boxes."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from . import _command, _inputs, _temporary
+from ._options import Options, path_arguments, to_arguments
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from ._cluster import PathLike
+
+
+def evaluate(
+    table: PathLike | pa.Table,
+    dataset: Any = None,
+    *,
+    annotations: PathLike | None = None,
+    report: PathLike | None = None,
+    column: str | None = None,
+    progress: bool | None = None,
+) -> dict[str, Any]:
+    """Measures the accuracy of a classifier, or the mAP of a detector. This needs no cluster.
+
+    Args:
+        table: The result of `infer`, also as a pandas or Polars frame, or the file or the directory
+            that `out` has named.
+        dataset: The inputs that `infer` was given, with the true labels: the names of their
+            subdirectories, a `labels.csv`, or a column `label`. Images in memory are matched by
+            their positions, so their order must be the same.
+        annotations: The true boxes for a detector, as a file in the COCO format.
+        report: Where to write an HTML page with the figures and the images of the mistakes.
+        column, progress: As for `infer`.
+
+    Returns:
+        What `dlc evaluate --json` prints. A classifier has `accuracy`, `classes`, `confusion` and
+        `mistakes`, and a detector has `map`, `map50` and `classes`. `unmatched` counts the rows
+        without an image in `dataset`.
+
+    Raises:
+        InvalidInputError: The table has nothing to compare, or does not match the dataset.
+    """
+    with _temporary.directory() as directory, ExitStack() as stack:
+        scratch = Path(directory)
+        arguments = ["evaluate", _name(table, scratch)]
+        arguments += path_arguments(annotations=annotations, report=report)
+        stdin = None
+        if dataset is not None:
+            options: Options = {"column": column} if column else {}
+            inputs = _inputs.prepare(dataset, options, scratch, returns_rows=False)
+            arguments += [f"--dataset={inputs.argument}", *to_arguments(inputs.options, scratch)]
+            stdin = inputs.list_file and stack.enter_context(inputs.list_file.open("rb"))
+        return _command.run(arguments, progress=progress, stdin=stdin)
+
+
+def _name(table: Any, scratch: Path) -> str:
+    """Returns the argument TABLE. A table in memory becomes a file."""
+    if isinstance(table, (str, os.PathLike)):
+        name = str(os.path.expanduser(table))
+        # The command would take a number for a job, and a leading dash for an option.
+        return f"./{name}" if name.isdigit() or name.startswith("-") else name
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    path = scratch / "table.parquet"
+    pq.write_table(pa.table(table), path)
+    return str(path)

@@ -1,0 +1,187 @@
+"""`evaluate` on tables, without a cluster, and the accuracy with which `infer` ends."""
+
+import io
+import json
+import random
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from conftest import COLORS, ROOT, command
+from PIL import Image
+from tiny_models import write_detector, write_embedder
+
+import dlc
+
+pytestmark = pytest.mark.filterwarnings("ignore::dlc.DlcWarning")
+
+# The model is right on photographs 0 to 8, and wrong on 9 and 10. The last has no label.
+TRUTHS = [*COLORS * 3, "blue", "red", None]
+FILES = [f"{number:02}.png" for number in range(12)]
+
+
+def write_labels(path, files, truths):
+    lines = [f"{file},{truth or ''}\n" for file, truth in zip(files, truths)]
+    Path(path).write_text("file,label\n" + "".join(lines))
+
+
+def check_with_reference(script, *arguments, evaluation):
+    Path("evaluation.json").write_text(json.dumps(evaluation))
+    words = [sys.executable, ROOT / "tests/reference" / script, *arguments, "evaluation.json"]
+    subprocess.run(words, check=True)
+
+
+def write_random_colors(count):
+    """Writes images into `val`, a tenth of which are broken. Returns their names and colors."""
+    rng = random.Random(1)
+    Path("val").mkdir()
+    colors = {f"{number}.png": rng.choice(COLORS) for number in range(count)}
+    for file, color in colors.items():
+        Image.new("RGB", (16, 16), color).save(f"val/{file}")
+        if rng.random() < 0.1:
+            Path("val", file).write_bytes(b"broken")
+    return colors
+
+
+def infer(*arguments):
+    """Runs `dlc infer`, which may end with error rows, and returns its JSON object."""
+    process = subprocess.run(["dlc", "--json", "infer", *arguments], stdout=subprocess.PIPE)
+    assert process.returncode in (0, 3)
+    return json.loads(process.stdout)
+
+
+def test_each_format_gives_the_figures_of_scikit_learn():
+    # CSV escapes the last class, because it looks like a formula.
+    classes = {"red": "red", "green": "007", "blue": "=blue"}
+    Path("labels.txt").write_text("\n".join(classes.values()))
+    colors = write_random_colors(150)
+    rng = random.Random(2)
+    choices = [*classes.values(), "Red", None]
+    truths = [rng.choice([classes[color], rng.choice(choices)]) for color in colors.values()]
+    write_labels("val/labels.csv", colors, truths)
+    tables = ["rows.parquet", "rows.csv", "rows.jsonl", "parts/"]
+    summaries = [infer("colors.onnx", "val", "--top=2", "--out", table) for table in tables]
+    rows = pq.read_table("rows.parquet").to_pydict()
+    write_labels("predicted.csv", rows["file"], rows["label"])
+
+    expected = dlc.evaluate("rows.parquet", "val")
+    check_with_reference("evaluation.py", "val/labels.csv", "predicted.csv", evaluation=expected)
+    assert expected["unknown_labels"] == ["Red"]
+    assert sum(entry["errors"] for entry in expected["classes"]) > 0
+    for table in [*tables, pq.read_table("rows.parquet").to_pandas()]:
+        evaluation = dlc.evaluate(table, "val")
+        assert {**evaluation, "table": "rows.parquet", "mistakes": expected["mistakes"]} == expected
+    assert [summary["accuracy"] for summary in summaries] == [expected["accuracy"]] * 4
+
+    # A repeated run computes one row, and reports the accuracy of all.
+    Path("val/0.png").touch()
+    summary = infer("colors.onnx", "val", "--top=2", "--out", "parts/")
+    assert (summary["computed"], summary["accuracy"]) == (1, expected["accuracy"])
+
+
+def test_boxes_give_the_figures_of_pycocotools():
+    write_detector("yolo/model.onnx")
+    rng = random.Random(3)
+    images = [{"id": id, "file_name": file} for id, file in enumerate(write_random_colors(60))]
+    boxes = []
+    for image in images:
+        category, (x, y, side) = rng.choice([(1, (2, 2, 8)), (2, (10, 8, 4))])
+        bbox = [x, y, side, side * rng.uniform(0.5, 1.5)]
+        truth = {"id": len(boxes) + 1, "image_id": image["id"], "category_id": category}
+        boxes.append({**truth, "bbox": bbox, "area": bbox[2] * bbox[3], "iscrowd": 0})
+    categories = [{"id": 1, "name": "apple"}, {"id": 2, "name": "plum"}]
+    coco = {"images": images, "annotations": boxes, "categories": categories}
+    Path("coco.json").write_text(json.dumps(coco))
+    for table, threshold in [("rows.jsonl", None), ("rows.parquet", 0), ("parts/", 0)]:
+        infer("yolo/model.onnx", "val", "--threshold=0", "--out", table)
+        evaluation = dlc.evaluate(table, annotations="coco.json")
+        assert 0 < evaluation["map"] < 1 and evaluation["errors"] > 0
+        assert threshold is None or evaluation["threshold"] == threshold
+        check_with_reference(
+            "detection.py", "job", "coco.json", "rows.jsonl", evaluation=evaluation
+        )
+
+
+def test_each_kind_of_dataset_gives_its_labels_by_name():
+    import datasets
+
+    images = [Path("photos", file).read_bytes() for file in FILES]
+    # The model has these classes in another order.
+    classes = datasets.ClassLabel(names=COLORS[::-1])
+    numbers = [classes.str2int(truth) if truth else -1 for truth in TRUTHS]
+
+    def hub_dataset(column, feature):
+        features = datasets.Features({"image": feature, "label": classes})
+        return datasets.Dataset.from_dict({"image": column, "label": numbers}, features)
+
+    in_memory = hub_dataset([{"bytes": image, "path": None} for image in images], datasets.Image())
+    in_memory.to_parquet("hub.parquet")
+    paths = [f"photos/{file}" for file in FILES]
+    with tarfile.open("shard.tar", "w") as archive:
+        for file, image, truth in zip(FILES, images, TRUTHS):
+            for name, content in [(file, image), (f"{file[:2]}.cls", (truth or "").encode())]:
+                member = tarfile.TarInfo(name)
+                member.size = len(content)
+                archive.addfile(member, io.BytesIO(content))
+    # This list names a green image twice, with two labels, in place of photograph 10.
+    write_labels("list.csv", [*paths[:10], paths[1], paths[11]], TRUTHS)
+
+    listed = hub_dataset(paths, datasets.Value("string"))
+    for dataset in [in_memory, listed, "hub.parquet", "shard.tar", "list.csv"]:
+        table = dlc.infer("colors.onnx", dataset, report="infer.html")
+        evaluation = dlc.evaluate(table, dataset, report="evaluate.html")
+        counts = [evaluation[key] for key in ["correct", "labelled", "unlabelled", "unmatched"]]
+        assert counts == [9, 11, 1, 0], dataset
+        for page in [Path("infer.html").read_text(), Path("evaluate.html").read_text()]:
+            assert "81.82 %" in page and page.count("<img ") == 2 + 12, dataset
+
+
+def test_rows_that_do_not_belong_to_the_dataset_are_counted_or_refused():
+    write_labels("photos/labels.csv", FILES, TRUTHS)
+    assert "Accuracy: 81.82 % (9 of 11" in command("infer", "colors.onnx", "photos", "-o", "parts/")
+    table = pq.read_table("parts").sort_by("file")
+
+    def refusal(table, dataset="photos"):
+        with pytest.raises(dlc.InvalidInputError) as raised:
+            dlc.evaluate(table, dataset)
+        return str(raised.value)
+
+    evaluation = dlc.evaluate(table.slice(1), "photos/0*.png")
+    counts = [evaluation[key] for key in ["correct", "labelled", "unmatched"]]
+    assert counts == [8, 9, 2]
+    assert dlc.evaluate(table.slice(3), "photos")["missing"] == 3
+    assert "2 rows without an image" in command("evaluate", "parts", "--dataset", "photos/0*.png")
+    assert 'such as "photos/00.png"' in refusal(table, "*/*.png")
+    assert "more rows" in refusal(pa.concat_tables([table, table.slice(0, 1)]))
+    assert "--dataset" in refusal(table, None)
+    assert "no column `error`" in refusal("photos/labels.csv")
+    Path("cut.csv").write_text("file,label,confidence,error\n00.png,red,1,\n01.png,gr")
+    assert "cut.csv" in refusal("cut.csv")
+
+    # A killed run has left the old rows of a table beside one new row.
+    manifest = Path("parts/_manifest.json")
+    (part,) = Path("parts").glob("*.parquet")
+    newer = table.slice(9, 1).set_column(1, "label", pa.array(["blue"]))
+    pq.write_table(newer, "parts/part-99999.parquet")
+    manifest.write_text(json.dumps({**json.loads(manifest.read_text()), "complete": False}))
+    evaluation = dlc.evaluate("parts", "photos")
+    assert [evaluation[key] for key in ["correct", "labelled", "complete"]] == [10, 11, False]
+
+    content = bytearray(part.read_bytes())
+    content[pq.read_metadata(part).row_group(0).column(2).data_page_offset + 30] ^= 1
+    part.write_bytes(content)
+    assert "truncated or changed" in refusal("parts")
+
+
+def test_a_kept_label_is_not_a_prediction():
+    write_embedder("embedder/model.onnx")
+    frame = {"path": [f"photos/{file}" for file in FILES], "label": TRUTHS, "confidence": [1] * 12}
+    table = dlc.infer("embedder/model.onnx", frame, keep=["label", "confidence"])
+    with pytest.raises(dlc.InvalidInputError, match="only embeddings"):
+        dlc.evaluate(table, frame)
+    assert dlc.evaluate(table, frame, report="page.html")["accuracy"] is None
+    assert "<img " in Path("page.html").read_text()

@@ -5,7 +5,7 @@ use dlc_client::jobs::Unshared;
 use dlc_image::isolated;
 use dlc_protocol::results::RowImage;
 use dlc_protocol::source::selection::{Selection, split_root};
-use dlc_source::{GroundTruth, GroundTruthError, Lookup, RootError, Shares, Source};
+use dlc_source::{GroundTruth, GroundTruthError, Lookup, RootError, ShareError, Shares, Source};
 use dlc_util::progress;
 
 use crate::CommandError;
@@ -30,10 +30,10 @@ impl LabelledDataset {
     pub(super) fn list(name: &str, column: Option<&str>) -> Result<LabelledDataset, CommandError> {
         let Dataset { name: address, unshared } = resolve_without_node(name)?;
         let failed = |cause| UnreadableDataset { name: name.into(), cause };
-        let invalid = RootError::Share(dlc_source::ShareError::InvalidAddress.into());
+        let invalid = RootError::Share(ShareError::InvalidAddress);
         let (root, glob) = split_root(&address).ok_or_else(|| failed(invalid.into()))?;
         let shares = Shares::of_private_node(&[root.as_str().into()])
-            .map_err(|error| failed(RootError::Share(error.into()).into()))?;
+            .map_err(|error| failed(RootError::Share(error).into()))?;
         let selection = Selection { glob, column: column.map(Into::into), ..Selection::default() };
         let source = match unshared {
             Some(Unshared::List(list)) => Source::in_memory(&root, selection.into(), list.into()),

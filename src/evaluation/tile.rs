@@ -80,7 +80,7 @@ impl Tile {
     pub(crate) fn of_disagreement(Mistake { image, truth, label, confidence }: &Mistake) -> Tile {
         let prediction = format!("{label} ({})", percent(f64::from(*confidence)));
         let lines = vec![Line::new("labelled", truth.clone()), Line::new("predicted", prediction)];
-        Tile { image: image.clone(), content: Content::Values(lines) }
+        Tile::showing(image.clone(), Content::Values(lines))
     }
 
     pub(crate) fn of_detections(drawn: &DrawnImage) -> Tile {

@@ -13,6 +13,7 @@ use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::registry::linear_probes::{Backbone, find_backbone, is_taken};
 use dlc_client::registry::saved_linear_probes;
 use dlc_client::{Client, ClientError, ErrorKind};
+use dlc_evaluation::RowsSummary;
 use dlc_evaluation::linear_probe::{self, Example, Examples, Validation};
 use dlc_evaluation::report::render_probe;
 use dlc_model::postprocess::{OutputRequest, embedding};
@@ -105,8 +106,8 @@ pub(crate) fn train_linear_probe(
     if let Some(report) = report {
         // The report is about the probe, and not about its backbone.
         summary.spec.model = probe.model.key();
-        let summary = &summary;
-        report.write(&render_probe(&mut StoredJob { client, summary }, summary, &validation))?;
+        let mut job = StoredJob { client, summary: &summary };
+        report.write(&render_probe(&mut job, &RowsSummary::of_job(&summary), &validation))?;
     }
     describe(name, &examples, &validation, seconds)
 }

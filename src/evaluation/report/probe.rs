@@ -1,7 +1,6 @@
 //! The report of `train`: the accuracy of a linear probe, and the suspected label errors.
 
 use askama::Template;
-use dlc_protocol::results::ResultSummary;
 use dlc_util::terminal::counted;
 
 use super::labels::LabelSections;
@@ -9,6 +8,7 @@ use super::page::{self, Head};
 use crate::job::EndedJob;
 use crate::linear_probe::Validation;
 use crate::metrics::Mistake;
+use crate::summary::RowsSummary;
 use crate::tile::{Figure, Size, Tile};
 
 /// The maximum number of suspected label errors. Their thumbnails take about 10 MB.
@@ -30,7 +30,7 @@ struct ProbeReport<'a> {
 /// read. The title names the model and the dataset of `summary`.
 pub fn render_probe(
     job: &mut impl EndedJob,
-    summary: &ResultSummary,
+    summary: &RowsSummary,
     validation: &Validation,
 ) -> String {
     let headline = Some(validation.describe_accuracy());

@@ -33,7 +33,7 @@ pub(super) fn render<J: EndedJob>(
     labels: Option<LabelSections>,
 ) -> Result<String, J::Error> {
     let summary = head.summary;
-    let output = &summary.spec.output;
+    let output = &summary.output;
     let mut embeddings = (output.kind == OutputKind::Embedding).then(RandomSample::default);
     let mut tiles = Vec::new();
     let mut errors = Vec::new();

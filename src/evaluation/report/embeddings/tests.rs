@@ -24,7 +24,7 @@ fn rows_of(vectors: &[Vec<f32>]) -> Vec<Row> {
 
 fn render(mut rows: Vec<Row>) -> String {
     let mut summary = summary(rows.len());
-    summary.spec.output = OutputSpec::embedding();
+    summary.output = OutputSpec::embedding();
     report::render(&mut rows, &summary).unwrap()
 }
 

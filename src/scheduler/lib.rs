@@ -29,7 +29,7 @@
 //!   the first. A row that is lost before it is final is dropped from the log,
 //!   and its input is free again.
 //! - **Fairness (guarantee P9).** The virtual times of competing jobs differ by at most the bound
-//!   in [`fairness`](leader::fairness).
+//!   in `leader::fairness`.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

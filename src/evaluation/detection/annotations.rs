@@ -2,7 +2,7 @@
 //!
 //! The file is streamed, and its segmentation masks, which are most of it, are not kept.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
@@ -197,19 +197,25 @@ impl Annotations {
         let names: BTreeSet<&String> = categories.iter().map(|category| &category.name).collect();
         let classes: Vec<String> = names.into_iter().cloned().collect();
         let class_by_id = index_categories(&categories, &classes)?;
-        let mut images = index_images(images)?;
+        let (ids, mut images) = index_images(images)?;
         let mut orphans = 0;
         for CocoBox { image_id, category_id, bbox, area, iscrowd } in annotations {
-            let Some((image, class)) = images.get_mut(&image_id).zip(class_by_id.get(&category_id))
+            let Some((image, class)) =
+                ids.binary_search(&image_id).ok().zip(class_by_id.get(&category_id))
             else {
                 orphans += 1;
                 continue;
             };
+            let image = &mut images[image];
             let [x, y, width, height] = bbox;
             if width < 0.0 || height < 0.0 {
                 return Err(AnnotationsProblem::NegativeSize(image.file.clone()));
             }
             let rectangle = Rectangle { x, y, width, height };
+            // The first push would reserve four boxes, and many images have only one.
+            if image.boxes.is_empty() {
+                image.boxes.reserve_exact(1);
+            }
             image.boxes.push(TrueBox {
                 class: *class,
                 rectangle,
@@ -217,7 +223,7 @@ impl Annotations {
                 is_crowd: iscrowd.is_some_and(|Flag(is_set)| is_set),
             });
         }
-        Ok(Annotations { classes, images: images.into_values().collect(), orphans })
+        Ok(Annotations { classes, images, orphans })
     }
 
     /// Returns the index of the class with this name.
@@ -241,23 +247,29 @@ fn index_categories(
     Ok(class_by_id)
 }
 
+/// Returns the ids of the images and the images, both sorted by id.
 fn index_images(
-    images: Vec<CocoImage>,
-) -> Result<BTreeMap<Id, AnnotatedImage>, AnnotationsProblem> {
+    mut images: Vec<CocoImage>,
+) -> Result<(Vec<Id>, Vec<AnnotatedImage>), AnnotationsProblem> {
     let duplicate = |field, value| AnnotationsProblem::Duplicate { list: "images", field, value };
-    let mut files = BTreeSet::new();
-    let mut by_id = BTreeMap::new();
-    for CocoImage { id, file_name, width, height } in images {
-        let file = file_name.trim_start_matches("./").to_string();
-        if !files.insert(file.clone()) {
-            return Err(duplicate("file_name", format!("{file:?}")));
-        }
-        let size = width.zip(height).map(<[f64; 2]>::from);
-        if by_id.insert(id.clone(), AnnotatedImage { file, size, boxes: Vec::new() }).is_some() {
+    images.sort_unstable_by(|left, right| left.id.cmp(&right.id));
+    let mut ids = Vec::with_capacity(images.len());
+    let mut annotated = Vec::with_capacity(images.len());
+    for CocoImage { id, file_name: mut file, width, height } in images {
+        if ids.last() == Some(&id) {
             return Err(duplicate("id", id.to_string()));
         }
+        file.drain(..file.len() - file.trim_start_matches("./").len());
+        let size = width.zip(height).map(<[f64; 2]>::from);
+        ids.push(id);
+        annotated.push(AnnotatedImage { file, size, boxes: Vec::new() });
     }
-    Ok(by_id)
+    let mut files = Vec::from_iter(annotated.iter().map(|image| &image.file));
+    files.sort_unstable();
+    if let Some([file, _]) = files.windows(2).find(|pair| pair[0] == pair[1]) {
+        return Err(duplicate("file_name", format!("{file:?}")));
+    }
+    Ok((ids, annotated))
 }
 
 #[cfg(test)]

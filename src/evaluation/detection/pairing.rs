@@ -31,8 +31,8 @@ pub(super) struct Pairing<'a> {
 
 impl<'a> Pairing<'a> {
     pub(super) fn new(annotations: &'a Annotations) -> Pairing<'a> {
-        let mut by_path = HashMap::new();
-        let mut by_base_name = HashMap::new();
+        let mut by_path = HashMap::with_capacity(annotations.images.len());
+        let mut by_base_name = HashMap::with_capacity(annotations.images.len());
         for (index, image) in annotations.images.iter().enumerate() {
             by_path.insert(image.file.as_str(), index);
             let first = BaseNameCounts { first_image: index, images: 0, rows: 0 };

@@ -54,7 +54,8 @@ def evaluate(
             options: Options = {"column": column} if column else {}
             inputs = _inputs.prepare(dataset, options, scratch, returns_rows=False)
             arguments += [f"--dataset={inputs.argument}", *to_arguments(inputs.options, scratch)]
-            stdin = inputs.list_file and stack.enter_context(inputs.list_file.open("rb"))
+            if inputs.list_file:
+                stdin = stack.enter_context(inputs.list_file.open("rb"))
         return _command.run(arguments, progress=progress, stdin=stdin)
 
 

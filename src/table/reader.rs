@@ -115,7 +115,9 @@ impl TableReader {
 /// column whose value is invalid, if any.
 fn to_row<'a>(schema: &'a Schema, record: &[Value]) -> Result<Row, &'a str> {
     let [file, error, results @ ..] = record else { unreachable!("`rows` has selected these") };
-    let outcome = if *error == Value::Null {
+    // An error always has a message, so an empty text is a null that another program has filled.
+    let is_result = *error == Value::Null || *error == Value::Text(String::new());
+    let outcome = if is_result {
         let mut values = Vec::new();
         for (column, value) in schema.columns.iter().zip(results) {
             values.resize(values.len().max(column.position + 1), Value::Null);

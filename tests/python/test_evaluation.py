@@ -158,6 +158,12 @@ def test_rows_that_do_not_belong_to_the_dataset_are_counted_or_refused():
     assert 'such as "photos/00.png"' in refusal(table, "*/*.png")
     assert "more rows" in refusal(pa.concat_tables([table, table.slice(0, 1)]))
     assert "--dataset" in refusal(table, None)
+    filled = table.set_column(3, "error", table["error"].fill_null(""))
+    assert dlc.evaluate(filled, "photos")["correct"] == 9
+    frame = pa.table(
+        {"image": [Path("photos", file).read_bytes() for file in FILES], "label": TRUTHS}
+    )
+    assert "positions" in refusal(dlc.infer("colors.onnx", frame).slice(2), frame.slice(2))
     assert "no column `error`" in refusal("photos/labels.csv")
     Path("cut.csv").write_text("file,label,confidence,error\n00.png,red,1,\n01.png,gr")
     assert "cut.csv" in refusal("cut.csv")

@@ -14,6 +14,7 @@ use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, ModelName};
+use dlc_util::terminal::notice;
 
 use super::stored::ModelContent;
 use super::{IMAGENET, IfTaken, RegistryError, saved_linear_probes};
@@ -100,6 +101,10 @@ impl Backbone {
             filter: scaling.unwrap_or_default().filter,
             ..input.with_steps(Vec::new())
         };
+        notice(&format!(
+            "the classifier sees the whole image, stretched to {}x{}, instead of the backbone's crop",
+            input.width, input.height
+        ));
     }
 
     /// Calls `submit` with a published model that computes the embeddings for the linear probe

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from . import _command, _inputs, _temporary
+from ._errors import InvalidInputError
 from ._options import Options, path_arguments, to_arguments
 
 if TYPE_CHECKING:
@@ -50,13 +51,22 @@ def evaluate(
         arguments = ["evaluate", _name(table, scratch)]
         arguments += path_arguments(annotations=annotations, report=report)
         stdin = None
+        is_matched_by_position = False
         if dataset is not None:
             options: Options = {"column": column} if column else {}
             inputs = _inputs.prepare(dataset, options, scratch, returns_rows=False)
             arguments += [f"--dataset={inputs.argument}", *to_arguments(inputs.options, scratch)]
+            is_matched_by_position = inputs.is_temporary
             if inputs.list_file:
                 stdin = stack.enter_context(inputs.list_file.open("rb"))
-        return _command.run(arguments, progress=progress, stdin=stdin)
+        evaluation = _command.run(arguments, progress=progress, stdin=stdin)
+    # If some images are gone, the others have probably moved, and would get other images' rows.
+    if is_matched_by_position and evaluation["unmatched"]:
+        raise InvalidInputError(
+            "the table has rows beyond the end of `dataset`, whose images are matched by their "
+            "positions: pass all inputs of `infer` in their order, and filter only the table"
+        )
+    return evaluation
 
 
 def _name(table: Any, scratch: Path) -> str:

@@ -31,8 +31,10 @@ fn of_columns(columns: &[&str]) -> OutputSpec {
     let error = columns.iter().position(|name| *name == "error").unwrap_or(columns.len());
     let (scalars, rest) = columns.split_at(error);
     let has_scalars = |names: [&str; 2]| names.iter().all(|name| scalars.contains(name));
+    // After any other column, `label` may be a true label that the user has joined to the table.
+    let has_prediction = scalars.windows(3).any(|names| names == ["file", "label", "confidence"]);
     let kind = match rest {
-        _ if has_scalars(["label", "confidence"]) => OutputKind::Classification,
+        _ if has_prediction => OutputKind::Classification,
         [_, "embedding", ..] => return OutputSpec::embedding(),
         _ if !has_scalars(["width", "height"]) => OutputKind::Raw,
         [_, "boxes", ..] => OutputKind::Detection,
@@ -55,6 +57,7 @@ mod tests {
             ("file,label,confidence,error,embedding,input_label", OutputKind::Classification),
             ("file,error,embedding,label,confidence", OutputKind::Embedding),
             ("file,score,error,label,confidence,width,height,boxes", OutputKind::Raw),
+            ("file,predicted,label,confidence,error", OutputKind::Raw),
             ("file,width,height,error,mask,boxes", OutputKind::Matting),
             ("file,width,height,error,boxes,mask,label", OutputKind::Detection),
         ] {

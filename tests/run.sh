@@ -31,6 +31,16 @@ leave_out() {
     done < <(entries "$1")
 }
 
+# choose_only TIER: adds the arguments that select only the tests of that tier.
+choose_only() {
+    while read -r entry; do
+        case $entry in
+        tests/python/*) python_options+=("$entry") ;;
+        *) rust_options+=("$entry") ;;
+        esac
+    done < <(entries "$1")
+}
+
 case $tier in
 fast)
     leave_out ci
@@ -39,7 +49,7 @@ fast)
     ;;
 ci) leave_out nightly ;;
 nightly)
-    mapfile -t rust_options < <(entries nightly)
+    choose_only nightly
     LIBCUDA=$(tests/support/libcuda.sh)
     export LIBCUDA
     ;;
@@ -48,10 +58,6 @@ nightly)
     exit 2
     ;;
 esac
-
-run_python_tests() {
-    [ "$tier" = nightly ] || tests/python/run.sh "${python_options[@]}"
-}
 
 # check_entries TIER NAMES: fails if an entry of that tier matches no line of NAMES. Without this
 # check, a renamed slow test would silently join the fast tests.
@@ -67,17 +73,15 @@ check_entries() {
 
 # Unlike a background job, all parts of a pipe end on Ctrl-C.
 # shellcheck disable=SC2260
-run_python_tests >"$python_log" 2>&1 | "$@" "${rust_options[@]}" 2>&1 | tee "$rust_log"
+tests/python/run.sh "${python_options[@]}" >"$python_log" 2>&1 |
+    "$@" "${rust_options[@]}" 2>&1 | tee "$rust_log"
 status=$?
 cat "$python_log"
 
 if [ "$status" = 0 ]; then
-    rust_names=$("$@" --list 2>/dev/null)
-    check_entries nightly "$rust_names" || status=1
-    if [ "$tier" != nightly ]; then
-        python_names=$(target/python/bin/python -B -m pytest --collect-only --quiet)
-        check_entries ci "$rust_names"$'\n'"$python_names" || status=1
-    fi
+    names=$("$@" --list 2>/dev/null && target/python/bin/python -B -m pytest --collect-only --quiet)
+    check_entries ci "$names" || status=1
+    check_entries nightly "$names" || status=1
 fi
 
 # Prints the last summary of each executable. Earlier ones are from tests that run themselves again.

@@ -7,6 +7,7 @@ use dlc_client::jobs::request::parse_dataset;
 use dlc_protocol::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
+use crate::files::Retention;
 use crate::jobs::evaluate::EvaluateArguments;
 use crate::jobs::infer::{InferArguments, UsageError, dataset};
 use crate::local::embed_text::EmbedTextArguments;
@@ -361,10 +362,6 @@ pub enum ModelsCommand {
     #[command(hide = true)]
     Pack(PackArguments),
 }
-
-/// The number of versions to keep per file. `None` means all.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retention(pub Option<u64>);
 
 fn retention(word: &str) -> Result<Retention, &'static str> {
     match word.parse() {

@@ -15,10 +15,13 @@ use indicatif::DecimalBytes;
 use serde_json::{Value, json};
 
 use crate::cluster::members::tcp_blocked_message;
-use crate::command::Retention;
 use crate::jobs::results;
 use crate::output::tables;
 use crate::{CommandError, CommandOutput, command_output};
+
+/// The number of versions to keep per file. `None` means all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retention(pub Option<u64>);
 
 /// `put`: uploads a local file as the next version of `name`.
 pub(crate) fn put(

@@ -13,7 +13,6 @@ use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
-use dlc_util::terminal::notice;
 use serde_json::json;
 
 use crate::output::tables;
@@ -80,16 +79,6 @@ pub(crate) fn train(
 fn publish(client: &mut Client, name: &ModelName) -> Result<PublishedModel, ClientError> {
     let published = registry::publish_named(client, name)?;
     published.ok_or_else(|| LocalModelError::NotInModelDirectory(name.clone()).into())
-}
-
-/// Prints a notice if `model` is the built-in `resnet50`, whose name suggests ImageNet's classes.
-pub(crate) fn warn_of_flowers(PublishedModel { model, .. }: &PublishedModel) {
-    if model.name.as_str() == "resnet50" && model.origin == ModelOrigin::ModelDirectory {
-        notice(
-            "resnet50 knows only five kinds of flowers, and labels every image as a flower. For \
-             the 1,000 classes of ImageNet, use microsoft/resnet-50",
-        );
-    }
 }
 
 /// `models`: lists the cluster's models, and the linear probes that this user has trained and saved

@@ -22,10 +22,10 @@ use dlc_client::jobs::request::{
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
 use dlc_model::postprocess::{self, ROWS};
-use dlc_protocol::client::Refusal;
+use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::job::{ExtraColumn, OutputSpec};
 use dlc_protocol::model::precision::Precision;
-use dlc_protocol::model::{ModelFiles, OutputKind};
+use dlc_protocol::model::{ModelFiles, ModelOrigin, OutputKind};
 use dlc_protocol::source::kept::KeptColumn;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
 use dlc_protocol::source::selection::{Selection, split_root};
@@ -45,7 +45,7 @@ use crate::output::report::ReportFile;
 use crate::output::summary::{self, Pace};
 use crate::output::table_output::{STDOUT, TableOutput, TablePath, is_table_path};
 use crate::syntax::{arguments, labels};
-use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, models};
+use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
 /// The arguments of `infer`: the job's request, and the options that concern only this client.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
@@ -293,7 +293,7 @@ fn prepare(
     let mut job = request.prepare(client, &model, labels)?;
     // The commissioned job reads flowers that were uploaded, and gets no notice.
     if job.spec.output.kind == OutputKind::Classification && is_path {
-        models::warn_of_flowers(&model);
+        warn_of_flowers(&model);
     }
     let key = job.spec.model.clone();
     job.unshared = dataset.unshared;
@@ -304,6 +304,16 @@ fn prepare(
         registry::warm_up(client, &files)?;
     }
     Ok(job)
+}
+
+/// Prints a notice if `model` is the built-in `resnet50`, whose name suggests ImageNet's classes.
+fn warn_of_flowers(PublishedModel { model, .. }: &PublishedModel) {
+    if model.name.as_str() == "resnet50" && model.origin == ModelOrigin::ModelDirectory {
+        notice(
+            "resnet50 knows only five kinds of flowers, and labels every image as a flower. For \
+             the 1,000 classes of ImageNet, use microsoft/resnet-50",
+        );
+    }
 }
 
 fn wait_and_write(

@@ -54,7 +54,7 @@ run-node: build samples models ## starts a node with its console; NAME=, LISTEN=
 	@exec $(BIN)/node $(if $(NAME),--name '$(NAME)') $(if $(LISTEN),--listen $(LISTEN)) \
 		$(if $(INTRODUCER),--introducer $(INTRODUCER)) $(if $(DATA_DIR),--data-dir '$(DATA_DIR)') $(ARGS)
 
-# The tests on real processes often wait, so many run at once, and those of Python beside them.
+# The tests on real processes often wait, so many run at once, and the Python tests run beside them.
 test cluster-test: export RUST_TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
 test: test-inputs ## runs the fast tests; TIER=ci adds the slow tests, and TIER=nightly runs the rest; with ALL_TESTS=1 a skipped test fails
 	@$(WITH_MINIO) tests/run.sh $(TIER) $(ALL_RUST_TESTS) -- --include-ignored

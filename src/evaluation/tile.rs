@@ -126,7 +126,7 @@ impl Tile {
     }
 
     /// Renders the tile for a page whose script loads the thumbnails into the `img` elements: first
-    /// the tile's own, and then those of its [neighbors](Tile::neighbors).
+    /// the tile's own thumbnail, and then the thumbnails of its [neighbors](Tile::neighbors).
     pub fn to_html(&self, palette: &mut Palette) -> String {
         Figure::new(self, &mut |_| Thumbnail::Deferred, Size::Small, palette).to_string()
     }

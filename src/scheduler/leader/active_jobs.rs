@@ -184,14 +184,16 @@ impl ActiveJobs {
     /// Checks the bound in [`fairness`](super::fairness) for all pairs of competing jobs.
     pub(crate) fn check_fairness(&self) {
         for active in self.running() {
-            let (id, share) = (active.id(), active.share());
+            let id = active.id();
+            let share = active.share();
             assert_eq!(share.served(), active.leases().served(), "job {id} was not charged");
         }
         let competing =
             self.running().filter(|active| active.share().standing() == Standing::Competing);
         for ahead in competing.clone() {
             for behind in competing.clone() {
-                let (high, low) = (ahead.share(), behind.share());
+                let high = ahead.share();
+                let low = behind.share();
                 assert!(
                     high.is_within_bound(low),
                     "job {} is too far ahead of job {}: {high:?}, {low:?}",

@@ -81,7 +81,7 @@ pub(crate) struct Attempt<'a> {
 struct History {
     attempts: u32,
     first_failure: Option<Time>,
-    /// The number of confirmed failures. Those of a job that has never read an input count too.
+    /// The number of confirmed failures. If the job has never read an input, every failure counts.
     confirmations: u32,
     confirmed_by: BTreeSet<NodeId>,
     retry_at: Time,

@@ -238,8 +238,7 @@ impl Discovery {
         self.shard_reads.plan(ctx, &demand);
     }
 
-    /// Has `thief` read those of the leased `inputs` that are in shards. Their owner goes on until
-    /// then.
+    /// Has `thief` read the leased `inputs` that are in shards. Their owner goes on until then.
     pub(crate) fn read_again(&mut self, job: &Job, thief: &NodeId, inputs: &InputSet) {
         self.shard_reads.read_again(job, thief, &inputs.common(&self.in_shards));
     }

@@ -122,7 +122,7 @@ pub(crate) struct Leases {
     failed: InputSet,
     /// The inputs that have run on a second node. They are not duplicated again.
     duplicated: InputSet,
-    // The next three fields are those of the `Job`, when the leases last caught up with the log.
+    // The next three fields were copied from the `Job` when the leases last caught up with the log.
     total: u32,
     row_count: u64,
     drop_count: u32,
@@ -284,7 +284,7 @@ impl Leases {
         self.entry(node).updates.add_read(LeasedRead::Page(read));
     }
 
-    /// Records that those of `inputs` that are running will run on a second node. Returns whether
+    /// Records that the running inputs among `inputs` will run on a second node. Returns whether
     /// there are any.
     pub(crate) fn duplicate(&mut self, inputs: &InputSet) -> bool {
         let mut is_running = false;

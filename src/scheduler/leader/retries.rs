@@ -136,7 +136,7 @@ impl Retries {
         ctx.outbox.must_send(ctx.now, rounds, RETRY_INTERVAL)
     }
 
-    /// Returns those of the failed `inputs` whose retries are due, by the node that tries next.
+    /// Returns the failed `inputs` whose retries are due, by the node that tries next.
     pub(crate) fn due(
         &self,
         now: Time,

@@ -400,8 +400,8 @@ pub(crate) fn unlogged_opening<'a>(job: &'a Job, nodes: &'a Nodes) -> Option<&'a
 /// writer deletes all staged parts, so SDFS is safer while the writer may be replaced.
 pub(super) fn staging_area(job: &Job, nodes: &Nodes, node: &NodeId) -> Option<StagingArea> {
     let view = WriterView::new(job, nodes)?;
-    // A draining writer waits for the parts of other draining nodes, but not for those of a node
-    // that stays. Such a node must use SDFS.
+    // A draining writer waits for the parts of other draining nodes, but not for the parts of a
+    // node that stays. Such a node must use SDFS.
     let is_writer_going = nodes[view.writer?].is_draining() && !nodes[node].is_draining();
     let parts = view.parts;
     let may_write = nodes.writable(&parts.root).any(|(name, _)| name == node);

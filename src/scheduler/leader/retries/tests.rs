@@ -14,7 +14,8 @@ fn readers() -> Readers {
 fn fail(retries: &mut Retries, name: &str, outcome: &Outcome) -> bool {
     let jobs = one_job(1, 1);
     let job = jobs.job(JobId(0)).unwrap();
-    let (node, readers) = (&node(name), &readers());
+    let node = &node(name);
+    let readers = &readers();
     let attempt = Attempt { now: Time(0), job, node, evidence: Evidence::SourceWorks, readers };
     let input = Arc::new(Pages::default().input(job, 0));
     retries.handle_failure(&attempt, &SourceHealth::default(), &input, outcome)

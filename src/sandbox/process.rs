@@ -56,6 +56,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of bytes read from the error output of a process that fails to start.
 const DIAGNOSTIC_BYTES_MAX: u64 = 1024;
 
+/// Adds up the durations of requests, and counts the time in which they overlap only once.
+#[derive(Default)]
+struct BusyTime {
+    total: Duration,
+    last_end: Option<Instant>,
+}
+
+impl BusyTime {
+    /// Adds a request. Requests must be added in the order in which they end.
+    fn add(&mut self, start: Instant, end: Instant) {
+        let start = self.last_end.map_or(start, |last_end| last_end.max(start));
+        self.total += end.duration_since(start);
+        self.last_end = Some(end);
+    }
+}
+
 /// A confined subprocess. It is killed when this is dropped, and when its parent dies.
 ///
 /// Two threads can have a request under way at once: the second is sent while the first is served.
@@ -67,8 +83,8 @@ pub struct Sandbox {
     /// The shared memory. A request holds this lock while it is sent and until it has locked
     /// `receiving`, so that responses are read in the order of their requests.
     sending: Mutex<SharedMemory>,
-    /// The total time spent waiting for responses. A request holds this lock while it waits.
-    receiving: Mutex<Duration>,
+    /// A request holds this lock while it waits for its response.
+    receiving: Mutex<BusyTime>,
     /// Whether the process was killed, or a request has found it dead.
     has_failed: AtomicBool,
     /// Keeps the thread that spawned the process alive. The kernel kills the process when that
@@ -151,10 +167,10 @@ impl Sandbox {
         let _ = child.kill().and_then(|()| child.wait());
     }
 
-    /// Returns the total time spent waiting for the responses to all finished requests. Blocks
+    /// Returns the total time in which at least one of the finished requests was under way. Blocks
     /// while another thread waits for a response.
     pub fn busy_time(&self) -> Duration {
-        *self.receiving.lock()
+        self.receiving.lock().total
     }
 
     /// Sends the concatenation of `parts` as one request, and returns the result of the sandboxed
@@ -191,13 +207,14 @@ impl Sandbox {
             return Err(SandboxError::Gone);
         }
         memory.write_next_slot(shared);
+        // Start the clock first, because the process that the request wakes may take this core.
+        let started = Instant::now();
         let sent = send(&mut self.watched_socket(), parts);
         let mut busy_time = self.receiving.lock();
         drop(memory);
-        let started = Instant::now();
         // Read without a buffer, because a buffer could consume bytes of the next response.
         let response = sent.and_then(|()| receive_response(&mut self.watched_socket()));
-        *busy_time += started.elapsed();
+        busy_time.add(started, Instant::now());
         response.map_err(|error| {
             let had_failed = self.has_failed.swap(true, Ordering::SeqCst);
             if had_failed {

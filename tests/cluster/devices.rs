@@ -126,12 +126,14 @@ fn batches_shrink_when_memory_runs_out_and_a_wrong_gpu_is_refused() {
 
 #[test]
 fn gpu_and_cpu_nodes_share_a_job() {
+    // The GPU alone needs a minute, so even on a busy machine it leaves work for the CPU.
+    const IMAGES: usize = 3_000;
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     fs::create_dir(dir.join("photos")).unwrap();
-    (0..IMAGES).for_each(|number| {
-        fs::write(dir.join(format!("photos/{number}.png")), png(number % 4)).unwrap()
-    });
+    for number in 0..IMAGES {
+        fs::write(dir.join(format!("photos/{number}.png")), png(number % 4)).unwrap();
+    }
     fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
     let mut cluster = Cluster::without_models(dir);
     let slow = SimulatedGpus { image_seconds: 0.02, ..SimulatedGpus::ONE };
@@ -142,7 +144,8 @@ fn gpu_and_cpu_nodes_share_a_job() {
     test_support::wait_until("the GPU has rows", test_support::TIMEOUT, || count(&cluster) >= 20);
     cluster.ok("gpu", &["pause", &job]);
     let alone = cluster.json("gpu", &["job_stats"])["jobs"][0].take();
-    assert!(alone["stages"]["inference"].as_f64().unwrap() >= 20.0 * 0.02, "{alone}");
+    let seconds = alone["count"].as_f64().unwrap() * slow.image_seconds;
+    assert!(alone["stages"]["inference"].as_f64().unwrap() >= seconds, "{alone}");
 
     start(&mut cluster, dir, "cpu", |_| ());
     cluster.wait_for_members(2);

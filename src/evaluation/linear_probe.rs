@@ -3,10 +3,14 @@
 //! Uses the dataset's test split if it has one, and stratified k-fold cross-validation otherwise.
 //! The training images are cross-validated in either case, to find their label errors.
 
+mod copies;
 mod examples;
+
+use std::collections::{BTreeSet, HashMap};
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_protocol::results::RowImage;
+use dlc_util::terminal::counted;
 use ndarray::Array2;
 
 pub use self::examples::{Example, Examples, ExamplesError};
@@ -30,6 +34,8 @@ pub struct Validation {
     /// `suspects` and `other_mistakes`.
     pub evaluation: Evaluation,
     pub(crate) has_test_split: bool,
+    /// The number of evaluated images whose head was trained on a copy of them.
+    pub(crate) leaked: u64,
     /// The images of all splits whose labels are probably wrong, most confident prediction first.
     pub suspects: Vec<Mistake>,
     /// The other misclassified images, in the same order.
@@ -44,6 +50,17 @@ impl Validation {
         }
         format!("{} in {FOLDS}-fold cross-validation", self.evaluation.describe_accuracy("image"))
     }
+
+    /// Says why the accuracy may be too high, if there is a reason.
+    pub fn warning(&self) -> Option<String> {
+        if self.leaked == 0 {
+            return None;
+        }
+        Some(format!(
+            "The accuracy may be too high, because the training images include copies of {}.",
+            counted(self.leaked, "evaluated image")
+        ))
+    }
 }
 
 /// Classifies each image with a head that was fitted without it.
@@ -53,7 +70,14 @@ impl Validation {
 pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
     let given = Fold::given(examples);
     let has_test_split = !given.held_out.is_empty();
-    let mut evaluation = evaluate(examples, folds(examples, &given.training))?;
+    let originals = copies::find_originals(&examples.images);
+    let folds = folds(examples, &given.training, &originals);
+    let leaked = if has_test_split {
+        given.count_leaks(&originals)
+    } else {
+        folds.iter().map(|fold| fold.count_leaks(&originals)).sum()
+    };
+    let mut evaluation = evaluate(examples, folds)?;
     let mut suspects = take_suspects(&mut evaluation);
     let mut other_mistakes = std::mem::take(&mut evaluation.mistakes);
     if has_test_split {
@@ -64,7 +88,7 @@ pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
     for mistakes in [&mut suspects, &mut other_mistakes] {
         mistakes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
     }
-    Ok(Validation { evaluation, has_test_split, suspects, other_mistakes })
+    Ok(Validation { evaluation, has_test_split, leaked, suspects, other_mistakes })
 }
 
 /// Fits a head for each fold, and evaluates it on the held-out images.
@@ -129,25 +153,48 @@ impl Fold {
         let (held_out, training) = (0..images.len()).partition(is_test);
         Fold { held_out, training }
     }
+
+    /// Counts the held-out images that have a copy among the training images.
+    fn count_leaks(&self, originals: &[usize]) -> u64 {
+        let seen = BTreeSet::from_iter(self.training.iter().map(|image| originals[*image]));
+        self.held_out.iter().filter(|image| seen.contains(&originals[**image])).count() as u64
+    }
 }
 
-/// Divides `images` for cross-validation.
-fn folds(examples: &Examples, images: &[usize]) -> Vec<Fold> {
-    let mut folds = vec![Fold::default(); FOLDS];
+/// Divides `images` for cross-validation. The copies of an image are held out together, as in
+/// scikit-learn's `StratifiedGroupKFold`.
+fn folds(examples: &Examples, images: &[usize], originals: &[usize]) -> Vec<Fold> {
+    let mut distinct = vec![BTreeSet::new(); examples.classes.len()];
+    for image in images {
+        distinct[examples.class_of(*image)].insert(originals[*image]);
+    }
     // Stratify by dealing each class round-robin over the folds. Consecutive classes start at
     // different folds, which evens out the sizes of the folds.
     let mut dealt: Vec<usize> = (0..examples.classes.len()).collect();
+    let mut fold_of_original = HashMap::new();
+    let mut folds = vec![Fold::default(); FOLDS];
     for image in images {
         let class = examples.class_of(*image);
-        dealt[class] += 1;
+        let mut deal = || {
+            dealt[class] += 1;
+            dealt[class] % FOLDS
+        };
+        let held_out_in = if distinct[class].len() == 1 {
+            // Holding out all these copies would leave no example of their class to learn from.
+            deal()
+        } else {
+            *fold_of_original.entry(originals[*image]).or_insert_with(deal)
+        };
         for (number, fold) in folds.iter_mut().enumerate() {
-            if number == dealt[class] % FOLDS {
+            if number == held_out_in {
                 fold.held_out.push(*image);
             } else {
                 fold.training.push(*image);
             }
         }
     }
+    // With few distinct images, some folds hold out nothing.
+    folds.retain(|fold| !fold.held_out.is_empty());
     folds
 }
 
@@ -182,6 +229,43 @@ mod tests {
         assert!((0.3..0.7).contains(&identical.accuracy()), "{}", identical.accuracy());
         let accuracy = report(&[40, 40], 2.0, |_| false).accuracy();
         assert!(accuracy > 0.95, "{accuracy}");
+    }
+
+    /// Validates two classes of `distinct` random images, with a copy in each of `directories`.
+    fn validate_copies(distinct: usize, directories: &[&str]) -> Validation {
+        let mut random = Rng::new(5);
+        let mut images = Vec::new();
+        for number in 0..2 * distinct {
+            let original = Vec::from_iter((0..COLUMNS).map(|_| random.next_f32()));
+            for (copy, directory) in directories.iter().enumerate() {
+                // Another processor rounds differently.
+                let rounded = original.iter().map(|value| value + 1e-6 * random.next_f32());
+                images.push(Example {
+                    file: format!("{directory}/{number}-{copy}"),
+                    truth: (number % 2).to_string(),
+                    embedding: rounded.collect(),
+                });
+            }
+        }
+        validate(&Examples::new("pets", images, &Default::default()).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn copies_of_an_image_are_held_out_together() {
+        let validation = validate_copies(20, &["train"; 3]);
+        assert_eq!(validation.evaluation.labelled(), 120);
+        assert!(validation.evaluation.accuracy() < 0.7, "{}", validation.describe_accuracy());
+        assert_eq!(validation.warning(), None);
+        assert_eq!(validate_copies(2, &["train"; 3]).evaluation.labelled(), 12);
+    }
+
+    #[test]
+    fn copies_that_cannot_be_held_out_together_get_a_warning() {
+        let in_test_split = validate_copies(20, &["train", "test"]);
+        assert!(in_test_split.warning().unwrap().contains("copies of 40 evaluated images"));
+        let one_image_per_class = validate_copies(1, &["train"; 5]);
+        assert_eq!(one_image_per_class.leaked, 10);
+        assert_eq!(one_image_per_class.evaluation.accuracy(), 1.0);
     }
 
     #[test]

@@ -100,6 +100,9 @@ pub(crate) fn train_linear_probe(
     files::delete(client, &FileName::for_job_results(job))?;
     let examples = Examples::new(dataset, images, &expected)?;
     let validation = linear_probe::validate(&examples)?;
+    if let Some(warning) = validation.warning() {
+        notice(&warning);
+    }
     let head = linear_probe::fit(&examples);
     let probe = backbone.publish_probe(client, name, dataset, examples.classes.clone(), head)?;
     let seconds = started.elapsed().as_secs_f64();

@@ -34,8 +34,9 @@ pub fn render_probe(
     validation: &Validation,
 ) -> String {
     let headline = Some(validation.describe_accuracy());
+    let warnings = Vec::from_iter(validation.warning());
     page::render(&ProbeReport {
-        head: Head { summary, headline, remarks: Vec::new(), warnings: Vec::new() },
+        head: Head { summary, headline, remarks: Vec::new(), warnings },
         validation,
         suspects: draw(job, &validation.suspects, SUSPECTS_MAX),
         other_mistakes: draw(job, &validation.other_mistakes, MISTAKES_MAX),
@@ -72,6 +73,7 @@ mod tests {
             let validation = Validation {
                 evaluation: Evaluator::new(0).finish(),
                 has_test_split: false,
+                leaked: 0,
                 suspects: vec![suspect.clone(); count],
                 other_mistakes: Vec::new(),
             };

@@ -1,9 +1,7 @@
 //! Finds the annotated image of each row: by its relative path, or else by a base name that only
 //! one row and one annotated image have.
 
-use std::collections::HashMap;
-
-use super::annotations::Annotations;
+use super::annotations::{AnnotatedImage, Annotations};
 
 /// The result of looking up a row's file in the annotations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,49 +13,63 @@ pub(super) enum Pair {
     Nothing,
 }
 
-/// The numbers of annotated images and of rows that share one base name.
-struct BaseNameCounts {
-    /// The index of the first annotated image with this base name.
-    first_image: usize,
-    images: u64,
-    rows: u64,
-}
-
-/// An index of the annotated images by name.
+/// An index of the annotated images by name. It takes 8 bytes per image, where hash maps would take
+/// more than 100.
 pub(super) struct Pairing<'a> {
-    by_path: HashMap<&'a str, usize>,
-    by_base_name: HashMap<&'a str, BaseNameCounts>,
+    images: &'a [AnnotatedImage],
+    /// The indexes of `images`, sorted by [`sort_key`].
+    sorted: Vec<u32>,
+    /// At the first position in `sorted` of each base name: the number of rows with that base name.
+    rows: Vec<u32>,
 }
 
 impl<'a> Pairing<'a> {
-    pub(super) fn new(annotations: &'a Annotations) -> Pairing<'a> {
-        let mut by_path = HashMap::with_capacity(annotations.images.len());
-        let mut by_base_name = HashMap::with_capacity(annotations.images.len());
-        for (index, image) in annotations.images.iter().enumerate() {
-            by_path.insert(image.file.as_str(), index);
-            let first = BaseNameCounts { first_image: index, images: 0, rows: 0 };
-            by_base_name.entry(base_name(&image.file)).or_insert(first).images += 1;
-        }
-        Pairing { by_path, by_base_name }
+    pub(super) fn new(Annotations { images, .. }: &'a Annotations) -> Pairing<'a> {
+        let count = u32::try_from(images.len()).expect("the size of the annotations is limited");
+        let mut sorted = Vec::from_iter(0..count);
+        sorted.sort_unstable_by_key(|image| sort_key(&images[*image as usize].file));
+        Pairing { images, sorted, rows: vec![0; images.len()] }
     }
 
     /// Records the `file` of a row. All rows must be recorded before the first [`Pairing::find`].
     pub(super) fn record(&mut self, file: &str) {
-        if let Some(counts) = self.by_base_name.get_mut(base_name(file)) {
-            counts.rows += 1;
+        if let Some(first) = self.find_base_name(base_name(file)) {
+            self.rows[first] = self.rows[first].saturating_add(1);
         }
     }
 
     pub(super) fn find(&self, file: &str) -> Pair {
-        if let Some(image) = self.by_path.get(file) {
-            return Pair::Image(*image);
+        let key = sort_key(file);
+        if let Ok(position) = self.sorted.binary_search_by_key(&key, |image| self.key(*image)) {
+            return Pair::Image(self.sorted[position] as usize);
         }
-        match self.by_base_name.get(base_name(file)) {
-            Some(BaseNameCounts { first_image, images: 1, rows: 1 }) => Pair::Image(*first_image),
-            Some(_) => Pair::Ambiguous,
-            None => Pair::Nothing,
+        let name = base_name(file);
+        let Some(first) = self.find_base_name(name) else { return Pair::Nothing };
+        if self.rows[first] != 1 || self.has_base_name(first + 1, name) {
+            return Pair::Ambiguous;
         }
+        Pair::Image(self.sorted[first] as usize)
     }
+
+    /// Returns the first position in `sorted` of an image with this base `name`.
+    fn find_base_name(&self, name: &str) -> Option<usize> {
+        let first = self.sorted.partition_point(|image| self.key(*image) < (name, ""));
+        self.has_base_name(first, name).then_some(first)
+    }
+
+    fn has_base_name(&self, position: usize, name: &str) -> bool {
+        let image = self.sorted.get(position);
+        image.is_some_and(|image| base_name(&self.images[*image as usize].file) == name)
+    }
+
+    fn key(&self, image: u32) -> (&'a str, &'a str) {
+        sort_key(&self.images[image as usize].file)
+    }
+}
+
+/// Orders paths by their base names first, so that paths with the same base name are adjacent.
+fn sort_key(path: &str) -> (&str, &str) {
+    (base_name(path), path)
 }
 
 /// Returns the last component of `path`. Accepts the backslashes of annotation tools on Windows.

@@ -37,12 +37,14 @@ pub fn one_line(text: &str) -> String {
 }
 
 pub(super) fn ort_error(error: ort::Error) -> BackendError {
-    match error.message() {
-        reason if OUT_OF_MEMORY.iter().any(|words| reason.contains(words)) => {
-            BackendError::BatchOutOfMemory
-        }
-        reason => BackendError::RuntimeFailed(Runtime::OnnxRuntime, one_line(reason)),
+    if is_out_of_memory(&error) {
+        return BackendError::BatchOutOfMemory;
     }
+    BackendError::RuntimeFailed(Runtime::OnnxRuntime, one_line(error.message()))
+}
+
+pub(super) fn is_out_of_memory(error: &ort::Error) -> bool {
+    OUT_OF_MEMORY.iter().any(|words| error.message().contains(words))
 }
 
 #[cfg(test)]

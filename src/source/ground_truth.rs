@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dlc_protocol::source::listing::{Cursor, ListedFile};
+use dlc_protocol::source::listing::{Cursor, FilePart, ListedFile, Locator};
 use dlc_protocol::source::selection::{Format, Selection};
 
 use crate::error::{RootError, SourceError};
@@ -53,6 +53,8 @@ pub struct GroundTruth {
     /// The number of files that `labels.csv` names.
     labelled_files: u64,
     first_key: Option<String>,
+    /// The image file or the shard with the highest revision.
+    newest_file: Option<FilePart>,
     selection: Arc<Selection>,
 }
 
@@ -99,7 +101,14 @@ impl GroundTruth {
     }
 
     fn add(&mut self, inputs: Vec<ListedFile>) -> Result<(), GroundTruthError> {
-        for ListedFile { key, truth, .. } in inputs {
+        for ListedFile { key, truth, locator, .. } in inputs {
+            if let Ok(
+                Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. },
+            ) = locator
+            {
+                let files = self.newest_file.take().into_iter().chain([file]);
+                self.newest_file = files.max_by_key(|file| file.stamp.revision);
+            }
             self.labelled += u64::from(truth.is_some());
             let label = truth.map_or(UNLABELLED, |label| self.intern(&label));
             if self.labels_bytes > LABELS_BYTES_MAX {
@@ -131,6 +140,12 @@ impl GroundTruth {
     /// Returns the key of the first input, as an example.
     pub fn first_key(&self) -> Option<&str> {
         self.first_key.as_deref()
+    }
+
+    /// Returns the image file or the shard that was modified last. The result means nothing for a
+    /// dataset in a bucket, whose revisions are not times.
+    pub fn newest_file(&self) -> Option<&FilePart> {
+        self.newest_file.as_ref()
     }
 
     /// Returns the selection with the format and the column that the listing has found.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::source::listing::{ByteRange, FilePart, RelativePath};
 use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, PartIndex};
 use dlc_table::{ReadError, TableFile, TableFormat, TableReader};
@@ -142,6 +143,15 @@ impl SavedTable {
             Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => Ok(None),
             content => json::parse(&content?, JsonKind::Table).map_err(Fault::Manifest),
         }
+    }
+
+    /// Returns when the table was last written, in milliseconds since 1970. Returns `None` for a
+    /// table in a bucket, whose listing keeps no times.
+    pub fn modified_ms(&self) -> Option<i64> {
+        if is_in_bucket(&self.name) {
+            return None;
+        }
+        self.files.files.iter().map(|file| file.stamp.revision).max()
     }
 
     /// Iterates over the table's files. Newer parts come first, because their rows replace the rows

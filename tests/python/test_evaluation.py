@@ -160,10 +160,6 @@ def test_rows_that_do_not_belong_to_the_dataset_are_counted_or_refused():
     assert "--dataset" in refusal(table, None)
     filled = table.set_column(3, "error", table["error"].fill_null(""))
     assert dlc.evaluate(filled, "photos")["correct"] == 9
-    frame = pa.table(
-        {"image": [Path("photos", file).read_bytes() for file in FILES], "label": TRUTHS}
-    )
-    assert "positions" in refusal(dlc.infer("colors.onnx", frame).slice(2), frame.slice(2))
     assert "no column `error`" in refusal("photos/labels.csv")
     Path("cut.csv").write_text("file,label,confidence,error\n00.png,red,1,\n01.png,gr")
     assert "cut.csv" in refusal("cut.csv")
@@ -181,6 +177,36 @@ def test_rows_that_do_not_belong_to_the_dataset_are_counted_or_refused():
     content[pq.read_metadata(part).row_group(0).column(2).data_page_offset + 30] ^= 1
     part.write_bytes(content)
     assert "truncated or changed" in refusal("parts")
+
+
+def test_images_in_memory_must_keep_their_order(capfd):
+    images = [Path("photos", file).read_bytes() for file in FILES]
+    frame = pa.table({"image": images, "label": TRUTHS})
+    table = dlc.infer("colors.onnx", frame, limit=10)
+    corrected = frame.set_column(1, "label", pa.array(COLORS * 4))
+    assert dlc.evaluate(table.slice(2), corrected)["correct"] == 8
+    assert "newer" not in capfd.readouterr().err
+    with pytest.raises(dlc.InvalidInputError, match="another order"):
+        dlc.evaluate(table, frame.take([1, 0, *range(2, 12)]))
+    with pytest.raises(dlc.InvalidInputError, match="beyond the end"):
+        dlc.evaluate(table.to_pandas(), frame.slice(3))
+
+
+def test_a_dataset_that_is_newer_than_its_table_gets_a_warning():
+    write_labels("photos/labels.csv", FILES, TRUTHS)
+    images = [Path("photos", file).read_bytes() for file in FILES]
+    pq.write_table(pa.table({"image": images, "label": TRUTHS}), "shard.parquet")
+    for dataset, file, table in [
+        ("photos", "photos/03.png", "parts/"),
+        ("shard.parquet", "shard.parquet", "rows.csv"),
+    ]:
+        infer("colors.onnx", dataset, "--out", table)
+        # Corrected labels are a reason to evaluate again, and need no warning.
+        Path("photos/labels.csv").touch()
+        assert "newer" not in command("evaluate", table, "--dataset", dataset)
+        Path(file).touch()
+        output = command("evaluate", table, "--dataset", dataset)
+        assert f'"{Path(file).name}" is newer than the table' in output
 
 
 def test_a_kept_label_is_not_a_prediction():

@@ -16,6 +16,11 @@ if TYPE_CHECKING:
 
     from ._cluster import PathLike
 
+_BY_POSITION = (
+    "Images in memory are matched by their positions: pass all inputs of `infer` in their order, "
+    "and filter only the table"
+)
+
 
 def evaluate(
     table: PathLike | pa.Table,
@@ -48,8 +53,8 @@ def evaluate(
     """
     with _temporary.directory() as directory, ExitStack() as stack:
         scratch = Path(directory)
-        arguments = ["evaluate", _name(table, scratch)]
-        arguments += path_arguments(annotations=annotations, report=report)
+        name = _name(table, scratch)
+        arguments = ["evaluate", name, *path_arguments(annotations=annotations, report=report)]
         stdin = None
         is_matched_by_position = False
         if dataset is not None:
@@ -57,16 +62,40 @@ def evaluate(
             inputs = _inputs.prepare(dataset, options, scratch, returns_rows=False)
             arguments += [f"--dataset={inputs.argument}", *to_arguments(inputs.options, scratch)]
             is_matched_by_position = inputs.is_temporary
+            if is_matched_by_position:
+                _check_order(name, inputs)
+                _backdate(Path(inputs.argument))
             if inputs.list_file:
                 stdin = stack.enter_context(inputs.list_file.open("rb"))
         evaluation = _command.run(arguments, progress=progress, stdin=stdin)
     # If some images are gone, the others have probably moved, and would get other images' rows.
     if is_matched_by_position and evaluation["unmatched"]:
-        raise InvalidInputError(
-            "the table has rows beyond the end of `dataset`, whose images are matched by their "
-            "positions: pass all inputs of `infer` in their order, and filter only the table"
-        )
+        raise InvalidInputError(f"the table has rows beyond the end of `dataset`. {_BY_POSITION}")
     return evaluation
+
+
+def _check_order(table: str, inputs: _inputs.Dataset) -> None:
+    """Refuses images in memory if the Parquet file `table` records that it is of other images."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    if not os.path.isfile(table):
+        return
+    try:
+        schema = pq.read_schema(table)
+    except (OSError, pa.ArrowException):
+        # Other formats record nothing, and the command reports a damaged file.
+        return
+    if inputs.contradicts(schema):
+        raise InvalidInputError(
+            f"the table was computed from other images, or in another order. {_BY_POSITION}"
+        )
+
+
+def _backdate(directory: Path) -> None:
+    """Keeps the command from warning that these temporary images are newer than the table."""
+    for file in directory.iterdir():
+        os.utime(file, (0, 0))
 
 
 def _name(table: Any, scratch: Path) -> str:

@@ -18,9 +18,10 @@ from __future__ import annotations
 
 import os
 import re
+import zlib
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Mapping, NamedTuple
+from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Sequence
 
 from ._batches import Batch, to_batch
 from ._cells import Cell, Unusable, from_arrow, locate
@@ -42,6 +43,8 @@ _IMAGE_HEADER = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 _HEADER_BYTES = 32
+# The key in a table's metadata for the number of its images in memory, and their checksum.
+_IMAGES_KEY = b"dlc.images"
 
 
 class Dataset(NamedTuple):
@@ -61,12 +64,14 @@ class Dataset(NamedTuple):
     frame_index: pa.Table | None = None
     # By row: why a cell cannot be used.
     errors: Mapping[int, str] = {}
+    # For images in memory, by row: the CRC-32 of all images up to that row.
+    checksums: Sequence[int] = ()
 
     def complete(self, rows: Any, offset: int) -> Any:
         """Adds to result `rows` what the program `dlc` has not been given.
 
-        These are the reasons why some inputs were unusable, the columns that `keep` copies, and the
-        pandas index.
+        These are the reasons why some inputs were unusable, the columns that `keep` copies, the
+        pandas index, and the checksum of images in memory.
 
         The first of `rows` belongs to the input with the number `offset`.
         """
@@ -76,7 +81,25 @@ class Dataset(NamedTuple):
             rows = append_columns(rows, self.kept.slice(offset, rows.num_rows))
         if self.frame_index is not None:
             rows = append_index(rows, self.frame_index.slice(offset, rows.num_rows))
+        if self.checksums:
+            metadata = {**(rows.schema.metadata or {}), _IMAGES_KEY: self._describe_images()}
+            rows = rows.replace_schema_metadata(metadata)
         return rows
+
+    def contradicts(self, schema: pa.Schema) -> bool:
+        """Returns whether the table with this `schema` was computed from other images in memory.
+
+        The same images in another order count as other images.
+        """
+        recorded = (schema.metadata or {}).get(_IMAGES_KEY)
+        if not recorded or not self.checksums:
+            return False
+        # With `limit`, the table has only the first images.
+        count = int(recorded.partition(b":")[0])
+        return self._replace(checksums=self.checksums[:count])._describe_images() != recorded
+
+    def _describe_images(self) -> bytes:
+        return f"{len(self.checksums)}:{self.checksums[-1]:08x}".encode()
 
 
 def _replace_errors(rows: Any, reasons: Mapping[int, str], offset: int) -> Any:
@@ -152,9 +175,7 @@ def _write_batch(batch: Batch, options: Options, scratch: Path) -> Dataset:
         )
     remaining = options.copy()
     remaining.pop("column", None)
-    directory = scratch / "images"
-    errors = _write_images(batch, column, directory)
-    return Dataset(str(directory), remaining, is_temporary=True, errors=errors)
+    return _write_images(batch, column, scratch / "images", remaining)
 
 
 def _why_not_listed(cell: Cell) -> str:
@@ -204,10 +225,12 @@ def _expand_home(paths: pa.ChunkedArray) -> pa.ChunkedArray:
     return pc.replace_substring_regex(paths, "^~/", home)
 
 
-def _write_images(batch: Batch, column: str, directory: Path) -> dict[int, str]:
-    """Writes one file per row. Returns why some of the files are empty, by their rows."""
+def _write_images(batch: Batch, column: str, directory: Path, options: Options) -> Dataset:
+    """Writes one file per row. The file of an unusable cell is empty."""
     directory.mkdir()
     errors = {}
+    checksums = []
+    checksum = 0
     for row, cell in enumerate(batch.cells(column)):
         image = locate(cell, column)
         if isinstance(image, Path):
@@ -216,8 +239,10 @@ def _write_images(batch: Batch, column: str, directory: Path) -> dict[int, str]:
             errors[row] = image.reason
             image = b""
         (directory / _file_of_row(row)).write_bytes(image)
+        checksum = zlib.crc32(image, checksum)
+        checksums.append(checksum)
     write_labels(batch.table, _file_of_row, directory)
-    return errors
+    return Dataset(str(directory), options, is_temporary=True, errors=errors, checksums=checksums)
 
 
 def _file_of_row(row: int) -> str:

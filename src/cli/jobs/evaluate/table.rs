@@ -121,8 +121,19 @@ impl TableRows {
         Ok(())
     }
 
+    /// Returns a warning if the dataset has changed after the table was written. That is no error,
+    /// because a fresh copy of an unchanged dataset is newer too.
+    fn describe_newer_file(&self) -> Option<String> {
+        let file = self.dataset.as_ref()?.find_newer_file(self.table.modified_ms()?)?;
+        Some(format!(
+            "The dataset's file {file:?} is newer than the table. If images were replaced or \
+             reordered, these figures are wrong: run `infer` again."
+        ))
+    }
+
     fn summarize(&self, name: &str, census: Census, recorded: RecordedJob) -> RowsSummary {
-        let warnings = census.warnings(&recorded);
+        let mut warnings = census.warnings(&recorded);
+        warnings.extend(self.describe_newer_file());
         let is_complete =
             !recorded.is_unfinished && recorded.rows.is_none_or(|rows| rows == census.total());
         // The lowest confidence is an upper bound of a threshold that the table does not record.

@@ -4,6 +4,8 @@ use dlc_client::ErrorKind;
 use dlc_client::jobs::Unshared;
 use dlc_image::isolated;
 use dlc_protocol::results::RowImage;
+use dlc_protocol::source::address::is_in_bucket;
+use dlc_protocol::source::listing::RelativePath;
 use dlc_protocol::source::selection::{Selection, split_root};
 use dlc_source::{GroundTruth, GroundTruthError, Lookup, RootError, ShareError, Shares, Source};
 use dlc_util::progress;
@@ -52,6 +54,16 @@ impl LabelledDataset {
 
     pub(super) fn truth(&self) -> &GroundTruth {
         &self.truth
+    }
+
+    /// Returns an image file or a shard that was modified after `time_ms`, in milliseconds since
+    /// 1970. The objects of a bucket are not examined.
+    pub(super) fn find_newer_file(&self, time_ms: i64) -> Option<&RelativePath> {
+        if is_in_bucket(&self.root) {
+            return None;
+        }
+        let file = self.truth.newest_file()?;
+        (file.stamp.revision > time_ms).then_some(&file.path)
     }
 
     /// Returns `image` as a JPEG whose longer side has `side` pixels, if it can be read.

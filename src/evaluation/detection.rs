@@ -93,6 +93,8 @@ pub struct Mismatches {
     pub unannotated: Tally,
     /// Rows that match only by a base name that several rows or images have. They do not count.
     pub ambiguous: Tally,
+    /// Rows of an image that an earlier row has matched. They do not count.
+    pub repeated: Tally,
     /// Error rows of annotated images. They count as images without detections.
     pub errors: Tally,
     /// Images whose size differs from the annotated size. They are evaluated without rescaling.
@@ -241,7 +243,8 @@ impl<'a> Evaluator<'a> {
         let file = input.file.as_str();
         let index = match self.pairing.find(file) {
             Pair::Image(index) if !self.has_row[index] => index,
-            Pair::Image(_) | Pair::Ambiguous => return self.mismatches.ambiguous.add(file),
+            Pair::Image(_) => return self.mismatches.repeated.add(file),
+            Pair::Ambiguous => return self.mismatches.ambiguous.add(file),
             Pair::Nothing => return self.mismatches.unannotated.add(file),
         };
         self.has_row[index] = true;

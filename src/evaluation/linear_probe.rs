@@ -77,14 +77,17 @@ pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
     } else {
         folds.iter().map(|fold| fold.count_leaks(&originals)).sum()
     };
-    let mut evaluation = evaluate(examples, folds)?;
-    let mut suspects = take_suspects(&mut evaluation);
-    let mut other_mistakes = std::mem::take(&mut evaluation.mistakes);
-    if has_test_split {
-        evaluation = evaluate(examples, vec![given])?;
-        suspects.extend(take_suspects(&mut evaluation));
-        other_mistakes.append(&mut evaluation.mistakes);
-    }
+    let mut cross_validation = evaluate(examples, folds)?;
+    let mut suspects = take_suspects(&mut cross_validation);
+    let mut other_mistakes = std::mem::take(&mut cross_validation.mistakes);
+    let evaluation = if has_test_split {
+        let mut on_test_split = evaluate(examples, vec![given])?;
+        suspects.extend(take_suspects(&mut on_test_split));
+        other_mistakes.append(&mut on_test_split.mistakes);
+        on_test_split
+    } else {
+        cross_validation
+    };
     for mistakes in [&mut suspects, &mut other_mistakes] {
         mistakes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
     }

@@ -1,11 +1,12 @@
 //! The inputs of a dataset with their true labels, for matching with the rows of a table.
 //!
 //! The dataset is listed as a job would list it, so the inputs have the same keys and labels.
-//! Memory grows by 20 bytes per input, because only a digest of each key is kept.
+//! Memory grows by 28 bytes per input, because only a digest of each key is kept.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use dlc_protocol::parts::hash;
 use dlc_protocol::source::listing::{Cursor, FilePart, ListedFile, Locator};
 use dlc_protocol::source::selection::{Format, Selection};
 
@@ -20,6 +21,8 @@ const LABELS_BYTES_MAX: usize = 64 << 20;
 const LABEL_OVERHEAD_BYTES: usize = 64;
 /// The index of the label of an input that has none.
 const UNLABELLED: u32 = u32::MAX;
+/// The index of the label of an input whose key also names another image with another label.
+const AMBIGUOUS: u32 = u32::MAX - 1;
 
 /// Why the true labels of a dataset cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -41,17 +44,25 @@ pub enum GroundTruthError {
     TooManyLabels,
 }
 
+/// What is kept of one input.
+struct Input {
+    key: PathKey,
+    /// An index into [`GroundTruth::labels`], or [`UNLABELLED`] or [`AMBIGUOUS`].
+    label: u32,
+    /// A hash of where the image is.
+    place: u32,
+}
+
 /// The inputs of a dataset, and their true labels.
 #[derive(Default)]
 pub struct GroundTruth {
-    /// The key and the index of the label of each input, sorted by key. A list may repeat a key.
-    inputs: Vec<(PathKey, u32)>,
+    /// The inputs, sorted by key. A list may repeat a key.
+    inputs: Vec<Input>,
     labels: Vec<Arc<str>>,
     indexes: HashMap<Arc<str>, u32>,
     labels_bytes: usize,
-    labelled: u64,
-    /// The number of files that `labels.csv` names.
-    labelled_files: u64,
+    labelled_inputs: u64,
+    labels_csv_entries: u64,
     first_key: Option<String>,
     /// The image file or the shard with the highest revision.
     newest_file: Option<FilePart>,
@@ -73,7 +84,7 @@ impl GroundTruth {
         loop {
             let page = listing.next_page()?;
             if let Some(survey) = page.findings.survey {
-                truth.labelled_files = survey.labelled_files;
+                truth.labels_csv_entries = survey.labelled_files;
                 source = source.selecting(&survey.selection);
             }
             truth.add(page.files)?;
@@ -93,15 +104,17 @@ impl GroundTruth {
             }
         }
         // A listing ignores an unusable `labels.csv`, so load it again to get the cause.
-        if truth.labelled == 0 && source.format() == Format::Images {
+        if truth.labelled_inputs == 0 && source.format() == Format::Images {
             Labels::load(source.store.clone())?;
         }
-        truth.inputs.sort_by_key(|(key, _)| *key);
+        truth.inputs.sort_by_key(|input| input.key);
+        mark_ambiguous(&mut truth.inputs);
         Ok(GroundTruth { selection: source.selection, ..truth })
     }
 
     fn add(&mut self, inputs: Vec<ListedFile>) -> Result<(), GroundTruthError> {
         for ListedFile { key, truth, locator, .. } in inputs {
+            let place = hash(&locator.as_ref().ok()) as u32;
             if let Ok(
                 Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. },
             ) = locator
@@ -109,12 +122,12 @@ impl GroundTruth {
                 let files = self.newest_file.take().into_iter().chain([file]);
                 self.newest_file = files.max_by_key(|file| file.stamp.revision);
             }
-            self.labelled += u64::from(truth.is_some());
+            self.labelled_inputs += u64::from(truth.is_some());
             let label = truth.map_or(UNLABELLED, |label| self.intern(&label));
             if self.labels_bytes > LABELS_BYTES_MAX {
                 return Err(GroundTruthError::TooManyLabels);
             }
-            self.inputs.push((path_key(&key), label));
+            self.inputs.push(Input { key: path_key(&key), label, place });
             self.first_key.get_or_insert(key);
         }
         Ok(())
@@ -134,7 +147,7 @@ impl GroundTruth {
 
     /// Returns the number of labelled inputs, including files that only `labels.csv` names.
     pub fn labelled(&self) -> u64 {
-        self.labelled.max(self.labelled_files)
+        self.labelled_inputs.max(self.labels_csv_entries)
     }
 
     /// Returns the key of the first input, as an example.
@@ -159,6 +172,23 @@ impl GroundTruth {
     }
 }
 
+/// Marks the sorted `inputs` whose rows cannot be told apart, although their labels differ. For
+/// example, two lists in different directories may both have the entry `1.jpg`.
+fn mark_ambiguous(inputs: &mut [Input]) {
+    for namesakes in inputs.chunk_by_mut(|left, right| left.key == right.key) {
+        let first = &namesakes[0];
+        let has_other_label = namesakes.iter().any(|input| input.label != first.label);
+        // The rows of one image have the same prediction, so it does not matter which row gets
+        // which label.
+        let has_other_image = namesakes.iter().any(|input| input.place != first.place);
+        if has_other_label && has_other_image {
+            for input in namesakes {
+                input.label = AMBIGUOUS;
+            }
+        }
+    }
+}
+
 /// Gives each input of a dataset to at most one row.
 pub struct Matcher<'a> {
     truth: &'a GroundTruth,
@@ -173,18 +203,20 @@ pub enum Match<'a> {
     Input(Option<&'a str>),
     /// Each input with the row's key belongs to an earlier row.
     Repeated,
+    /// Different images with different labels have the row's key.
+    Ambiguous,
     /// No input has the row's key.
     Nothing,
 }
 
 impl<'a> Matcher<'a> {
     /// Matches the next row, whose column `file` is `key`.
-    pub fn next(&mut self, key: &str) -> Match<'a> {
+    pub fn match_row(&mut self, key: &str) -> Match<'a> {
         let GroundTruth { inputs, labels, .. } = self.truth;
         let key = path_key(key);
-        let first = inputs.partition_point(|(other, _)| *other < key);
+        let first = inputs.partition_point(|input| input.key < key);
         let label_at = |position: usize| match inputs.get(position) {
-            Some((other, label)) if *other == key => Some(*label),
+            Some(input) if input.key == key => Some(input.label),
             _ => None,
         };
         if label_at(first).is_none() {
@@ -194,6 +226,10 @@ impl<'a> Matcher<'a> {
             return Match::Repeated;
         };
         self.rows[first] += 1;
-        Match::Input(labels.get(label as usize).map(|label| &**label))
+        match label {
+            AMBIGUOUS => Match::Ambiguous,
+            UNLABELLED => Match::Input(None),
+            index => Match::Input(Some(&labels[index as usize])),
+        }
     }
 }

@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 import tarfile
+import warnings
 from pathlib import Path
 
 import pyarrow as pa
@@ -184,10 +185,14 @@ def test_images_in_memory_must_keep_their_order(capfd):
     frame = pa.table({"image": images, "label": TRUTHS})
     table = dlc.infer("colors.onnx", frame, limit=10)
     corrected = frame.set_column(1, "label", pa.array(COLORS * 4))
-    assert dlc.evaluate(table.slice(2), corrected)["correct"] == 8
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert dlc.evaluate(table.slice(2), corrected)["correct"] == 8
     assert "newer" not in capfd.readouterr().err
-    with pytest.raises(dlc.InvalidInputError, match="another order"):
+    with pytest.warns(dlc.DlcWarning, match="in this order"):
         dlc.evaluate(table, frame.take([1, 0, *range(2, 12)]))
+    with pytest.warns(dlc.DlcWarning, match="in this order"):
+        dlc.evaluate(table.to_pandas(), frame)
     with pytest.raises(dlc.InvalidInputError, match="beyond the end"):
         dlc.evaluate(table.to_pandas(), frame.slice(3))
 
@@ -207,6 +212,19 @@ def test_a_dataset_that_is_newer_than_its_table_gets_a_warning():
         Path(file).touch()
         output = command("evaluate", table, "--dataset", dataset)
         assert f'"{Path(file).name}" is newer than the table' in output
+
+
+def test_two_lists_may_not_give_one_name_to_images_with_different_labels():
+    for directory, file, truth in [("a", FILES[0], "red"), ("b", FILES[1], "green")]:
+        Path(directory).mkdir()
+        Path("photos", file).rename(f"{directory}/1.png")
+        Path(directory, "list.csv").write_text(f"file,label,top\n1.png,{truth},5\n")
+    # The kept column stands where the ranking of --top would.
+    infer("colors.onnx", "a/list.csv", "--keep=top", "--out=one.parquet")
+    assert dlc.evaluate("one.parquet", "a/list.csv")["correct"] == 1
+    infer("colors.onnx", "*/list.csv", "--out=both.parquet")
+    with pytest.raises(dlc.InvalidInputError, match='several images named "1.png"'):
+        dlc.evaluate("both.parquet", "*/list.csv")
 
 
 def test_a_kept_label_is_not_a_prediction():

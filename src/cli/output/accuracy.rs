@@ -3,7 +3,8 @@
 use dlc_client::{Client, jobs};
 use dlc_evaluation::metrics::describe_accuracy;
 use dlc_evaluation::{RowsSummary, classification};
-use dlc_protocol::client::JobSummary;
+use dlc_protocol::client::{JobInfo, JobSummary};
+use dlc_protocol::parts::PartsSummary;
 use serde_json::{Value, json};
 
 use crate::output::report::StoredJob;
@@ -36,12 +37,20 @@ pub(crate) fn add_accuracy(
 
 fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Option<Score> {
     let table = info.parts.as_ref().and_then(|(_, progress)| progress.table.as_ref());
-    // The job has counted only the rows that it has computed.
-    let Some(table) = table.filter(|table| info.run().is_none_or(|run| run.computed != table.rows))
-    else {
-        let accuracy = info.accuracy.as_ref().filter(|accuracy| accuracy.ratio().is_some())?;
-        return Some(Score { correct: accuracy.correct, labelled: accuracy.labelled });
-    };
+    // The job has counted only the rows that it has computed, and not the rows of earlier runs.
+    match (table, info.run()) {
+        (Some(table), Some(run)) if run.computed == table.rows => counted_score(info),
+        (Some(table), _) => reread_score(client, info, table),
+        (None, _) => counted_score(info),
+    }
+}
+
+fn counted_score(info: &JobInfo) -> Option<Score> {
+    let accuracy = info.accuracy.as_ref().filter(|accuracy| accuracy.ratio().is_some())?;
+    Some(Score { correct: accuracy.correct, labelled: accuracy.labelled })
+}
+
+fn reread_score(client: &mut Client, info: &JobInfo, table: &PartsSummary) -> Option<Score> {
     let is_small = table.rows <= REREAD_ROWS_MAX && table.bytes <= REREAD_BYTES_MAX;
     if !is_small || !info.output.kind.is_classifier() {
         return None;

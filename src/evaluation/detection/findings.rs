@@ -87,11 +87,12 @@ pub fn warnings(
 }
 
 fn image_warnings(mismatches: &Mismatches) -> impl Iterator<Item = String> {
-    let Mismatches { missing, unannotated, ambiguous, errors, resized, .. } = mismatches;
+    let Mismatches { missing, unannotated, ambiguous, repeated, errors, resized, .. } = mismatches;
     let warnings = [
         describe(missing, "Not counted", "annotated image", " without a row"),
         describe(unannotated, "Not counted", "row", " without an entry in the annotations"),
         describe(ambiguous, "Not counted", "row", " with another path and a repeated base name"),
+        describe(repeated, "Not counted", "row", " of an image that has an earlier row"),
         describe(errors, "Counted as no detections", "error row", ""),
         describe(resized, "Possibly resized or rotated", "image", " not of the annotated size"),
     ];

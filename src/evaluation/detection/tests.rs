@@ -138,9 +138,11 @@ fn images_match_by_path_or_by_a_base_name_that_is_unique_on_both_sides() {
     let annotations = json!({ "images": images, "categories": [], "annotations": [] });
     let files =
         ["a/same.jpg", "c/same.jpg", "x/moved.jpg", "x/twice.jpg", "y/twice.jpg", "new.jpg"];
+    let files = files.into_iter().chain(["a/same.jpg"]);
     let rows = files.map(|file| (file.into(), Some(vec![found("cat", 1.0, [0, 0, 9, 9])])));
-    let Comparison { images, mismatches, .. } = evaluate(&annotations, rows.into());
+    let Comparison { images, mismatches, .. } = evaluate(&annotations, rows.collect());
     assert_eq!(images, 2);
+    assert_eq!(mismatches.repeated, Tally { count: 1, example: "a/same.jpg".into() });
     assert_eq!(mismatches.ambiguous, Tally { count: 3, example: "c/same.jpg".into() });
     assert_eq!(mismatches.unannotated, Tally { count: 1, example: "new.jpg".into() });
     assert_eq!(mismatches.missing.count, 3);

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import warnings
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from . import _command, _inputs, _temporary
-from ._errors import InvalidInputError
+from ._errors import DlcWarning, InvalidInputError
 from ._options import Options, path_arguments, to_arguments
 
 if TYPE_CHECKING:
@@ -57,13 +58,14 @@ def evaluate(
         arguments = ["evaluate", name, *path_arguments(annotations=annotations, report=report)]
         stdin = None
         is_matched_by_position = False
+        is_in_order = True
         if dataset is not None:
             options: Options = {"column": column} if column else {}
             inputs = _inputs.prepare(dataset, options, scratch, returns_rows=False)
             arguments += [f"--dataset={inputs.argument}", *to_arguments(inputs.options, scratch)]
             is_matched_by_position = inputs.is_temporary
             if is_matched_by_position:
-                _check_order(name, inputs)
+                is_in_order = _confirms_order(name, inputs)
                 _backdate(Path(inputs.argument))
             if inputs.list_file:
                 stdin = stack.enter_context(inputs.list_file.open("rb"))
@@ -71,25 +73,28 @@ def evaluate(
     # If some images are gone, the others have probably moved, and would get other images' rows.
     if is_matched_by_position and evaluation["unmatched"]:
         raise InvalidInputError(f"the table has rows beyond the end of `dataset`. {_BY_POSITION}")
+    if not is_in_order:
+        text = (
+            "the table does not confirm that it was computed from these images in this order, "
+            f"and in another order the figures are wrong. {_BY_POSITION}"
+        )
+        warnings.warn(text, DlcWarning, stacklevel=2)
     return evaluation
 
 
-def _check_order(table: str, inputs: _inputs.Dataset) -> None:
-    """Refuses images in memory if the Parquet file `table` records that it is of other images."""
+def _confirms_order(table: str, inputs: _inputs.Dataset) -> bool:
+    """Returns whether the file `table` records that it was computed from these images in memory.
+
+    A mismatch proves nothing, because Pillow encodes an image differently once it is loaded.
+    """
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    if not os.path.isfile(table):
-        return
     try:
-        schema = pq.read_schema(table)
-    except (OSError, pa.ArrowException):
-        # Other formats record nothing, and the command reports a damaged file.
-        return
-    if inputs.contradicts(schema):
-        raise InvalidInputError(
-            f"the table was computed from other images, or in another order. {_BY_POSITION}"
-        )
+        return os.path.isfile(table) and inputs.has_images_of(pq.read_schema(table))
+    except (OSError, ValueError, pa.ArrowException):
+        # Only Parquet has metadata, and the command reports a damaged file.
+        return False
 
 
 def _backdate(directory: Path) -> None:

@@ -82,24 +82,20 @@ class Dataset(NamedTuple):
         if self.frame_index is not None:
             rows = append_index(rows, self.frame_index.slice(offset, rows.num_rows))
         if self.checksums:
-            metadata = {**(rows.schema.metadata or {}), _IMAGES_KEY: self._describe_images()}
+            metadata = {**(rows.schema.metadata or {}), _IMAGES_KEY: _fingerprint(self.checksums)}
             rows = rows.replace_schema_metadata(metadata)
         return rows
 
-    def contradicts(self, schema: pa.Schema) -> bool:
-        """Returns whether the table with this `schema` was computed from other images in memory.
-
-        The same images in another order count as other images.
-        """
-        recorded = (schema.metadata or {}).get(_IMAGES_KEY)
-        if not recorded or not self.checksums:
-            return False
+    def has_images_of(self, schema: pa.Schema) -> bool:
+        """Returns whether the table with this `schema` records these images, in this order."""
+        recorded = (schema.metadata or {}).get(_IMAGES_KEY, b"0")
         # With `limit`, the table has only the first images.
         count = int(recorded.partition(b":")[0])
-        return self._replace(checksums=self.checksums[:count])._describe_images() != recorded
+        return count > 0 and _fingerprint(self.checksums[:count]) == recorded
 
-    def _describe_images(self) -> bytes:
-        return f"{len(self.checksums)}:{self.checksums[-1]:08x}".encode()
+
+def _fingerprint(checksums: Sequence[int]) -> bytes:
+    return f"{len(checksums)}:{checksums[-1]:08x}".encode()
 
 
 def _replace_errors(rows: Any, reasons: Mapping[int, str], offset: int) -> Any:
@@ -239,7 +235,8 @@ def _write_images(batch: Batch, column: str, directory: Path, options: Options) 
             errors[row] = image.reason
             image = b""
         (directory / _file_of_row(row)).write_bytes(image)
-        checksum = zlib.crc32(image, checksum)
+        # The length makes the position of an empty file count too.
+        checksum = zlib.crc32(image, zlib.crc32(b"%d:" % len(image), checksum))
         checksums.append(checksum)
     write_labels(batch.table, _file_of_row, directory)
     return Dataset(str(directory), options, is_temporary=True, errors=errors, checksums=checksums)

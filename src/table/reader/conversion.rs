@@ -13,8 +13,12 @@ pub(super) fn convert(kind: &ColumnType, value: &Value) -> Option<Value> {
         (ColumnType::Optional(_), Value::Null) => Value::Null,
         (ColumnType::Optional(kind), _) => convert(kind, value)?,
         (ColumnType::Text, _) => Value::Text(value.to_text()?),
-        // pandas turns a column of integers into floats if it has a null.
-        (ColumnType::Integer, _) => Value::Integer(value.to_text()?.parse().ok()?),
+        // pandas turns a column of integers into floats if it has a null, and writes them to CSV as
+        // in `640.0`.
+        (ColumnType::Integer, _) => {
+            let text = value.to_text()?;
+            Value::Integer(text.strip_suffix(".0").unwrap_or(&text).parse().ok()?)
+        }
         (ColumnType::Float, _) => Value::Float(to_float(value)?),
         (ColumnType::List(element), Value::List(values)) if **element == ColumnType::Float => {
             let floats: Option<Vec<f32>> = values.iter().map(to_float).collect();

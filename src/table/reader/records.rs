@@ -88,7 +88,8 @@ impl Header {
     }
 }
 
-/// Reads CSV. The first of `positions` is the column `file`, which is never escaped.
+/// Reads CSV. The first of `positions` is taken as it stands, because the column `file` is never
+/// escaped.
 fn csv_records(file: &TableFile, positions: Vec<usize>) -> Records {
     let mut reader = csv::Reader::from_reader(file.text().take(0));
     let mut record = csv::StringRecord::new();

@@ -110,7 +110,7 @@ fn to_json(summary: &RowsSummary, comparison: &Comparison) -> Value {
         "detections": detections,
         "missing": mismatches.missing.count,
         "unannotated": mismatches.unannotated.count,
-        "ambiguous": mismatches.ambiguous.count,
+        "ambiguous": mismatches.ambiguous.count + mismatches.repeated.count,
         "errors": mismatches.errors.count,
         "resized": mismatches.resized.count,
         "unknown_labels": unknown_labels(summary, comparison),

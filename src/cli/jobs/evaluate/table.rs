@@ -74,7 +74,7 @@ impl TableRows {
         for file in self.table.files() {
             for row in file.read(|reader| reader.rows(&schema))? {
                 let row = row.map_err(|error| file.error(error))?;
-                let found = matcher.as_mut().map(|matcher| matcher.next(&row.file));
+                let found = matcher.as_mut().map(|matcher| matcher.match_row(&row.file));
                 visit(row, found.unwrap_or(Match::Input(None)))?;
                 bar.inc(1);
             }
@@ -94,6 +94,7 @@ impl TableRows {
             match found {
                 Match::Input(_) => census.matched += 1,
                 Match::Repeated => census.repeated.add(&row.file),
+                Match::Ambiguous => census.ambiguous.add(&row.file),
                 Match::Nothing => census.unmatched.add(&row.file),
             }
             Ok(())
@@ -104,6 +105,10 @@ impl TableRows {
     /// Refuses a table whose rows do not belong to the dataset.
     fn check(&self, name: &str, census: &Census, recorded: &RecordedJob) -> Result<(), TableError> {
         let Some(dataset) = &self.dataset else { return Ok(()) };
+        if census.ambiguous.count > 0 {
+            let file = census.ambiguous.example.clone();
+            return Err(TableError::Ambiguous { dataset: dataset.name().into(), file });
+        }
         if census.matched == 0 && census.unmatched.count > 0 {
             return Err(TableError::NoMatch {
                 table: name.into(),
@@ -167,7 +172,7 @@ impl EndedJob for TableRows {
     ) -> Result<(), CommandError> {
         self.scan(action, |row, found| match found {
             Match::Input(truth) => visit(Row { truth: truth.map(String::from), ..row }),
-            Match::Repeated | Match::Nothing => Ok(()),
+            Match::Repeated | Match::Ambiguous | Match::Nothing => Ok(()),
         })
     }
 
@@ -184,6 +189,7 @@ struct Census {
     matched: u64,
     unmatched: Tally,
     repeated: Tally,
+    ambiguous: Tally,
     /// The predicted labels, if the table does not record the model's classes.
     labels: BTreeSet<String>,
     /// The lowest confidence of a box, if the table does not record its threshold.
@@ -279,6 +285,12 @@ enum TableError {
          evaluate a table of only one dataset and one model"
     )]
     Repeated { table: String, file: String },
+    #[error(
+        "the dataset {dataset} has several images named {file:?} with different labels, so their \
+         rows cannot be told apart: run `infer` and `evaluate` on each list alone, or give the \
+         images different names"
+    )]
+    Ambiguous { dataset: String, file: String },
 }
 
 impl Failure for TableError {

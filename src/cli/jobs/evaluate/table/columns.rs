@@ -9,24 +9,38 @@ use dlc_source::{SavedTable, SavedTableError};
 pub(super) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableError> {
     let columns = table.newest().read(|reader| Ok(reader.columns().to_vec()))?;
     let mut output = of_columns(&Vec::from_iter(columns.iter().map(String::as_str)));
-    if output.kind != OutputKind::Detection {
-        return Ok(output);
+    // A dataset's own column `top`, such as the edge of a crop, may stand in the same place.
+    if output.top.is_some() && find_element_fields(table, "top")?.is_none() {
+        output.top = None;
     }
-    for file in table.files() {
-        let Some(fields) = file.read(|reader| reader.element_fields("boxes"))? else { continue };
+    if output.kind == OutputKind::Detection
+        && let Some(fields) = find_element_fields(table, "boxes")?
+    {
         let has = |name: &str| fields.iter().any(|field| field == name);
         let details = [BoxField::Mask, BoxField::Keypoints, BoxField::Corners];
         output.box_field = details.into_iter().find(|field| has(field.name()));
         // Of a crop, a report shows only a classifier's label.
         output.each_box = has("crop").then_some(OutputKind::Classification);
-        break;
     }
     Ok(output)
 }
 
+/// Returns the names of the fields of the first struct in any list of `column`.
+fn find_element_fields(
+    table: &SavedTable,
+    column: &str,
+) -> Result<Option<Vec<String>>, SavedTableError> {
+    for file in table.files() {
+        if let Some(fields) = file.read(|reader| reader.element_fields(column))? {
+            return Ok(Some(fields));
+        }
+    }
+    Ok(None)
+}
+
 /// The names alone would mislead, because `--keep` can copy the true `label` or `boxes` of a
-/// dataset into any table. But only the model's scalar results stand before `error`, and its other
-/// results follow at once.
+/// dataset into any table. But the order is fixed: `file`, the model's scalar results, `error`,
+/// the model's other results, and then the kept columns.
 fn of_columns(columns: &[&str]) -> OutputSpec {
     let error = columns.iter().position(|name| *name == "error").unwrap_or(columns.len());
     let (scalars, rest) = columns.split_at(error);

@@ -4,9 +4,11 @@ use dlc_model::backend::{BackendError, Runtime};
 
 /// The phrases by which ONNX Runtime, CUDA's libraries and WebGPU report a failed allocation. ONNX
 /// Runtime has no status code for that.
-const OUT_OF_MEMORY: [&str; 7] = [
+const OUT_OF_MEMORY: [&str; 8] = [
     "Failed to allocate",
     "bad_alloc",
+    // The text of `ENOMEM`, as when a thread's stack cannot be allocated.
+    "Cannot allocate memory",
     "is smaller than requested bytes",
     "out of memory",
     "ALLOC_FAILED",

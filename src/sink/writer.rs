@@ -119,6 +119,14 @@ impl Writer {
         next.min(now + REPORT_INTERVAL)
     }
 
+    /// Ends a writer that the log has replaced, and deletes the files that it has only staged. May
+    /// block.
+    pub fn stop(self, environment: &dyn Environment) {
+        if let State::Session(session) = self.state {
+            session.destination.lease.discard_staged(environment.storage());
+        }
+    }
+
     /// Returns a report if the status has changed, or as a heartbeat. Call it after each step.
     pub fn poll_report(&mut self, now: Time) -> Option<WriterReport> {
         self.status.staging_epoch = match &self.state {

@@ -153,9 +153,17 @@ impl Sim {
     /// Stops the writer of `job` on node `id`. The thread keeps running for up to a second, as if
     /// it were slow to notice the order.
     pub fn stop_writer(&mut self, id: HostId, job: JobId) {
-        let key = self.parts.mailboxes.remove(&(self.boot_id(id), job)).expect("it was started");
+        let boot = self.boot_id(id);
+        let key = self.parts.mailboxes.remove(&(boot, job)).expect("it was started");
         let delay = self.streams.devices.duration_between(Duration::ZERO, Duration::from_secs(1));
-        self.after(delay, move |sim| drop(sim.parts.threads.remove(&key)));
+        self.after_in_process(delay, boot, move |sim| {
+            let Parts { storage, threads, .. } = &mut sim.parts;
+            let thread = threads.remove(&key).expect("it is stopped only once");
+            thread.writer.stop(&MemoryEnvironment { storage, stored: BTreeMap::new() });
+            if let Some(change) = storage.take_change() {
+                sim.trace.host_event(sim.now, id, "writer", || change);
+            }
+        });
     }
 
     fn schedule_step(&mut self, boot: BootId, key: u64, wait: Duration) {

@@ -133,7 +133,7 @@ impl WriterThread {
                     orders = newer;
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Disconnected) => return self.writer.stop(&self.environment),
             }
         }
     }

@@ -339,7 +339,7 @@ impl TableLease {
 
     /// Deletes the files that this writer has staged for the next rename. The next writer deletes
     /// them anyway, but there may be no next writer.
-    fn discard_staged(&self, storage: &dyn Storage) {
+    pub(crate) fn discard_staged(&self, storage: &dyn Storage) {
         for action in &self.actions {
             let Action::Rename { renames, .. } = action else { continue };
             for Rename { from, .. } in renames {

@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import boto3
@@ -54,6 +55,19 @@ def start_store():
     limit = "tc -n store qdisc add dev eth0 root tbf rate 600kbit burst 16kb latency 2s"
     run(*limit.split())
     return {name: label for name, (_, label) in objects.items()}
+
+
+def is_store_idle():
+    """Return whether MinIO sends nothing for longer than its link can delay a packet."""
+
+    def count_sent():
+        link = json.loads(run(*"ip -n store -json -statistics link show eth0".split()))[0]
+        return link["stats64"]["tx"]["bytes"]
+
+    before = count_sent()
+    time.sleep(3)
+    # Idle connections still exchange a few bytes, but an image takes more.
+    return count_sent() - before < 500
 
 
 class Scenarios:
@@ -109,6 +123,9 @@ class Scenarios:
         # Once some nodes fill the slow link with downloads, the listing would take minutes.
         self.ask(cluster, "pause", job)
         wait_until("the bucket is listed", lambda: stats()["total"] == OBJECTS)
+        # Each node now compares some objects with the listing. Behind the downloads of a faster
+        # node, that can take as long as the whole job.
+        wait_until("the nodes have checked the bucket", is_store_idle)
         self.ask(cluster, "resume", job)
         workers = set()
 

@@ -123,6 +123,9 @@ fn each_node_uses_its_own_credentials() {
     assert_no_secret(&error);
 
     start_node(&mut cluster, "n2", &minio, SECRET_KEY);
+    // A job that cannot read any input gives up before a busy machine has loaded the model.
+    let is_loaded = || cluster.json("n1", &["train", "lenet"])["not_loaded"][0].is_null();
+    wait_until("both nodes have the model", TIMEOUT, is_loaded);
     cluster.ok("n1", &["infer", "lenet", SHARE]);
     cluster.ok("n1", &["wait", "1"]);
     assert_eq!(job(&cluster, 1)["accuracy"], 0.5);

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use dlc_inference::ModelLoader;
 use dlc_model::backend::{BackendLoader as _, Device};
@@ -93,7 +95,6 @@ fn every_subprocess_is_confined_and_dies_with_its_node() {
 
 #[test]
 fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
-    const INPUTS: usize = 20;
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     write_inputs(dir);
@@ -102,6 +103,25 @@ fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
     cluster.ok("n1", &INFER_ONNX);
     cluster.ok("n1", &INFER_LENET);
     let lenet = runners(node, "lenet");
+    let addr = node.addr;
+    std::thread::scope(|scope| {
+        // On a busy machine, the test lasts long enough for the node to unload an idle model.
+        let (_running, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(Duration::from_secs(5)) == Err(RecvTimeoutError::Timeout) {
+                let output = test_support::dlc(addr, dir, &["train", "lenet"]);
+                assert_eq!(output.status, 0, "{output:?}");
+            }
+        });
+        kill_and_stop_runners(&cluster, dir);
+    });
+    assert_eq!(runners(node, "lenet"), lenet, "the other model keeps its runner");
+}
+
+/// Runs jobs of the model `columns` while its runner is killed or stopped, and checks their rows.
+fn kill_and_stop_runners(cluster: &Cluster, dir: &Path) {
+    const INPUTS: usize = 20;
+    let node = &cluster.nodes["n1"];
     repeat_files(&dir.join("bars/bar.png"), 4, INPUTS);
     cluster.ok("n1", &["upload_data", "bars/bar.png", &INPUTS.to_string()]);
     let stop_runner = || {
@@ -141,7 +161,6 @@ fn killed_and_stopped_runners_cost_no_row_and_no_other_job() {
             assert_eq!(*row, Ok((number % 4).to_string()));
         }
     }
-    assert_eq!(runners(node, "lenet"), lenet, "the other model keeps its runner");
 }
 
 #[test]

@@ -38,7 +38,8 @@ check_json_readers() {
 check_browser_code() {
     command -v npx >/dev/null || fail "npx is missing, so the browser code cannot be checked" \
         "Install Node.js and npm."
-    npx --yes "$BIOME" ci --error-on-warnings
+    # The README puts dlc's own program `node` on the PATH, where it would hide Node.js.
+    PATH=$(dirname "$(command -v npx)"):$PATH npx --yes "$BIOME" ci --error-on-warnings
 }
 
 check_scripts() {

@@ -123,6 +123,14 @@ fn a_node_is_stopped_at_some_steps_of_a_part() {
     stop_nodes(0, 7);
 }
 
+/// The writer is paused for longer than its successor needs for the whole run. It then stages a
+/// file, which no later writer would delete.
+#[test]
+fn a_replaced_writer_leaves_no_staged_file() {
+    let point = CrashPoint { step: 22, victim: Victim::LeaseHolder, fault: Fault::Pause };
+    complete(two_nights(0, point), "a paused writer");
+}
+
 #[test]
 #[ignore = "too slow for plain `cargo test`"]
 fn a_node_is_stopped_at_every_step_of_a_part() {

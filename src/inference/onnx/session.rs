@@ -19,7 +19,7 @@ use ort::session::Session;
 use ort::session::builder::SessionBuilder;
 use ort::value::{DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, ValueType};
 
-use crate::error::{is_out_of_memory, one_line, ort_error};
+use crate::error::{ort_error, session_error};
 use crate::gpu::Gpu;
 use crate::openvino;
 use crate::runner::Operators;
@@ -86,7 +86,6 @@ pub(super) fn start_detached(
     options: SessionOptions,
 ) -> Result<Session, BackendError> {
     let SessionOptions { threads, has_variable_size, delegate } = options;
-    let is_on_gpu = matches!(delegate, Some(Delegate::Gpu(_)));
     let environment = environment()?;
     let start = || {
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
@@ -105,13 +104,7 @@ pub(super) fn start_detached(
         lend_weights(&mut builder, file)?;
         builder.commit_from_memory(graph)
     };
-    start().map_err(|error: ort::Error| {
-        // On a GPU, only the runtime's own message tells whose memory is full.
-        if is_out_of_memory(&error) && !is_on_gpu {
-            return BackendError::ModelOutOfMemory;
-        }
-        BackendError::Rejected(one_line(error.message()))
-    })
+    start().map_err(|error: ort::Error| session_error(error.message(), delegate))
 }
 
 /// Tells `builder` that the graph's external weights are in `file`. The builder must be committed

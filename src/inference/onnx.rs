@@ -19,8 +19,8 @@ pub(crate) use self::cpu::CpuModel;
 pub(crate) use self::gpu::GpuModel;
 pub(crate) use self::raw::RawModel;
 pub(crate) use self::session::{
-    Delegate, SessionOptions, count_operators, environment, evaluate, preload, start_session,
-    to_input,
+    Arena, Delegate, SessionOptions, count_operators, environment, evaluate, preload,
+    start_session, to_input,
 };
 
 /// The base time limit for loading and warming up a model. One second is added per

@@ -46,7 +46,7 @@ fn open(gpu: Gpu) -> Result<OpenGpu, BackendError> {
         SessionOptions { threads: 1, has_variable_size: false, delegate: Some(Delegate::Gpu(gpu)) };
     let session = onnx::start_session(TEST_MODEL, options).map_err(unusable)?;
     let input = onnx::to_input(&[1, 1, 2, 2], vec![1.0_f32; 4])?;
-    onnx::evaluate(&session, &[input], &["y"]).map_err(unusable)?;
+    onnx::evaluate(&session, &[input], &["y"], onnx::Arena::Keep).map_err(unusable)?;
     // This fails if every operator has fallen back to the CPU.
     onnx::count_operators(&session, GpuError::NoOperators.into())?;
     Ok(OpenGpu { names, _session: session })

@@ -17,6 +17,12 @@ pub(crate) fn test_size(input: &InputSpec) -> (u32, u32) {
     Plan::new(input, (input.width.min(width_max), input.height)).tensor_size()
 }
 
+/// Returns whether a tensor with `area` pixels is larger than the tensor of a test image.
+pub(crate) fn exceeds_test_size(input: &InputSpec, area: usize) -> bool {
+    let (width, height) = test_size(input);
+    area > width as usize * height as usize
+}
+
 /// Returns how many times the time and memory of a test image the model's largest input may need.
 pub(crate) fn growth(input: &InputSpec) -> f64 {
     let (width, height) = test_size(input);

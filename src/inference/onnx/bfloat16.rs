@@ -18,7 +18,7 @@ use ort::session::Session;
 
 use super::rounds::{self, Schedule};
 use super::session::{
-    Delegate, SessionOptions, count_operators, evaluate, start_session, to_input,
+    Arena, Delegate, SessionOptions, count_operators, evaluate, start_session, to_input,
 };
 use super::signature::Signature;
 use super::{STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory, warm_up_time};
@@ -134,8 +134,9 @@ fn limit_time(time: Duration, streams: usize) -> Result<[TimeLimit; 2], SandboxE
 /// would [hide errors](crate::openvino::attach) behind the outputs of other images.
 fn check_errors_are_reported(options: &RunnerOptions) -> Result<(), BackendError> {
     let session = compile(SQUARING_MODEL, options)?;
-    let square =
-        |shape: [usize; 2]| evaluate(&session, &[to_input(&shape, vec![1.0_f32; 4])?], &["y"]);
+    let square = |shape: [usize; 2]| {
+        evaluate(&session, &[to_input(&shape, vec![1.0_f32; 4])?], &["y"], Arena::Keep)
+    };
     square([2, 2])?;
     if square([1, 4]).is_ok() {
         let reason = "it does not report errors on this machine".into();
@@ -195,7 +196,7 @@ impl Model for Bfloat16Model {
             let count = self.signature.fixed_batch.unwrap_or(batch.len());
             let own_time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
             let _limits = limit_time(own_time, threads)?;
-            self.signature.batch(batch)?.run(&self.session, outputs)
+            self.signature.batch(batch)?.run(&self.session, outputs, Arena::Keep)
         });
         result.map_err(|error| self.failure.get_or_init(|| error).clone())
     }

@@ -16,13 +16,13 @@ use dlc_util::memory::{available_memory, process_memory};
 use ort::session::Session;
 
 use super::rounds::{self, Schedule};
-use super::session::{SessionOptions, start_session};
+use super::session::{Arena, SessionOptions, start_session};
 use super::signature::Signature;
 use super::{
     STACK_BYTES, TEST_MODEL, first_session_bytes, limit_growth, release_freed_memory, warm_up_time,
 };
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
-use crate::test_size::growth;
+use crate::test_size::{exceeds_test_size, growth};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
@@ -187,7 +187,10 @@ impl CpuModel {
         let image_time = self.image_time.mul_f64(growth(&self.input));
         let time = TIME_SLACK + TIME_FACTOR * count as u32 * image_time;
         let _limit = TimeLimit::of_thread(time)?;
-        self.signature.batch(images)?.run(session, names)
+        // A panorama can take gigabytes. If one session kept them, the other might run out of memory.
+        let is_large = exceeds_test_size(&self.input, images[0].layout.area());
+        let arena = if is_large { Arena::Shrink } else { Arena::Keep };
+        self.signature.batch(images)?.run(session, names, arena)
     }
 }
 

@@ -14,7 +14,7 @@ use dlc_sandbox::{TimeLimit, limit_resident_memory};
 use ort::session::Session;
 use parking_lot::Mutex;
 
-use super::session::{Delegate, SessionOptions, count_operators, start_detached};
+use super::session::{Arena, Delegate, SessionOptions, count_operators, start_detached};
 use super::signature::{Batch, Signature};
 use super::{first_session_bytes, release_freed_memory, warm_up_time};
 use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, RunnerOptions};
@@ -110,7 +110,7 @@ impl GpuModel {
     fn run_batch(&self, batch: &Batch, names: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         rayon::scope(|_| {
             let _limit = TimeLimit::of_wall_clock(TIME_SLACK + TIME_FACTOR * self.batch_time)?;
-            batch.run(&self.session.lock(), names)
+            batch.run(&self.session.lock(), names, Arena::Keep)
         })
     }
 }

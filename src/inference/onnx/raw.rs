@@ -9,7 +9,7 @@ use ort::session::Session;
 use ort::value::{DynValue, Outlet, TensorElementType as Type};
 use serde_json::{Value, json};
 
-use super::session::{SessionOptions, evaluate, start_session, to_input};
+use super::session::{Arena, SessionOptions, evaluate, start_session, to_input};
 use super::{STACK_BYTES, TEST_MODEL, first_session_bytes, time_limit};
 use crate::runner::tensors;
 
@@ -57,7 +57,7 @@ impl RawModel {
         let inputs = outlets.iter().map(|outlet| convert(&inputs[outlet.name()], outlet));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         let names = self.output_names();
-        let outputs = evaluate(&self.session, &inputs, &names)?;
+        let outputs = evaluate(&self.session, &inputs, &names, Arena::Keep)?;
         if outputs.iter().map(size_in_bytes).sum::<usize>() > OUTPUT_BYTES_MAX {
             return Err(BackendError::BatchOutOfMemory);
         }

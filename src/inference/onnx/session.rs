@@ -15,8 +15,8 @@ use dlc_model::tensor::{Elements, Tensor};
 use half::f16;
 use ort::AsPointer as _;
 use ort::environment::Environment;
-use ort::session::Session;
 use ort::session::builder::SessionBuilder;
+use ort::session::{RunOptions, Session};
 use ort::value::{DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, ValueType};
 
 use crate::error::{ort_error, session_error};
@@ -206,20 +206,39 @@ pub(crate) fn to_input<T: PrimitiveTensorElementType + Debug + Clone + 'static>(
     Ok(tensor.map_err(ort_error)?.into_dyn())
 }
 
+/// What happens after a run to a session's *arena*, the pool from which it allocates activations.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Arena {
+    /// The arena keeps its memory, which saves the next run its page faults.
+    Keep,
+    /// The arena frees all memory that is not in use.
+    Shrink,
+}
+
 /// Runs one batch, and returns the output tensors with these `names`, not yet split by image. On
 /// the CPU, several threads may do so at once.
 pub(crate) fn evaluate(
     session: &Session,
     inputs: &[DynValue],
     names: &[&str],
+    arena: Arena,
 ) -> Result<Vec<Tensor>, BackendError> {
-    let outputs = run(session, inputs, names).map_err(ort_error)?;
+    let outputs = run(session, inputs, names, arena).map_err(ort_error)?;
     outputs.iter().map(|output| to_tensor(output).map_err(ort_error)).collect()
 }
 
 /// Runs a session through the C API, which allows concurrent calls. `Session::run` requires
 /// exclusive access, which some execution providers need, but not the CPU provider.
-fn run(session: &Session, inputs: &[DynValue], names: &[&str]) -> ort::Result<Vec<DynValue>> {
+fn run(
+    session: &Session,
+    inputs: &[DynValue],
+    names: &[&str],
+    arena: Arena,
+) -> ort::Result<Vec<DynValue>> {
+    let mut options = RunOptions::new()?;
+    if arena == Arena::Shrink {
+        options.set("memory.enable_memory_arena_shrinkage", "cpu:0")?;
+    }
     let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
     let input_names = input_names.collect::<Result<Vec<_>, _>>()?;
     let input_name_pointers = Vec::from_iter(input_names.iter().map(|name| name.as_ptr()));
@@ -232,7 +251,7 @@ fn run(session: &Session, inputs: &[DynValue], names: &[&str]) -> ort::Result<Ve
     unsafe {
         ort::Error::result_from_status((ort::api().Run)(
             session.ptr().cast_mut(),
-            null(),
+            options.ptr(),
             input_name_pointers.as_ptr(),
             input_pointers.as_ptr(),
             inputs.len().min(input_names.len()),

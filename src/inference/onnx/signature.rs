@@ -12,7 +12,7 @@ use dlc_protocol::types::Rng;
 use ort::session::Session;
 use ort::value::DynValue;
 
-use super::session::{check_input, evaluate, takes_levels, to_input};
+use super::session::{Arena, check_input, evaluate, takes_levels, to_input};
 use crate::agreement::test_image;
 use crate::test_size::test_size;
 
@@ -72,7 +72,8 @@ impl Signature {
         let names = graph.outputs.iter().map(|output| output.name.as_str());
         let names: Vec<&str> = names.filter(exists).collect();
         let run = |images: usize| {
-            let tensors = evaluate(session, &signature.noise(input, images)?.inputs, &names)?;
+            let noise = signature.noise(input, images)?;
+            let tensors = evaluate(session, &noise.inputs, &names, Arena::Keep)?;
             let has_batch = |tensor: Tensor| tensor.shape.first() == Some(&images);
             Ok::<_, BackendError>((images, Vec::from_iter(tensors.into_iter().map(has_batch))))
         };
@@ -118,7 +119,7 @@ impl Signature {
         let pale = InputImage { layout: vivid.layout, bytes };
         let beside = |other: &InputImage| {
             let batch = self.batch(&[other.borrowed(), pale.borrowed()]).ok()?;
-            batch.run(session, &self.batched_outputs(2)).ok()?.pop()
+            batch.run(session, &self.batched_outputs(2), Arena::Keep).ok()?.pop()
         };
         beside(&pale).is_some_and(|outputs| beside(&vivid) == Some(outputs))
     }
@@ -187,9 +188,10 @@ impl Batch {
         &self,
         session: &Session,
         names: &[&str],
+        arena: Arena,
     ) -> Result<Vec<NamedTensors>, BackendError> {
         let mut images = vec![NamedTensors::new(); self.count];
-        for (name, batch) in names.iter().zip(evaluate(session, &self.inputs, names)?) {
+        for (name, batch) in names.iter().zip(evaluate(session, &self.inputs, names, arena)?) {
             for (image, tensor) in images.iter_mut().zip(split(batch, self.size)?) {
                 image.insert(name.to_string(), tensor);
             }

@@ -8,6 +8,7 @@ use dlc_model::manifest::Fit;
 use dlc_model::onnx;
 use dlc_model::tensor::{Elements, InputTensor, Tensor};
 use dlc_model::vector::top_k;
+use dlc_util::memory::process_memory;
 use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
 
 use super::*;
@@ -115,6 +116,32 @@ fn only_a_model_that_mixes_its_images_gets_one_at_a_time() {
             assert_eq!(subtract("ReduceMean", &[2, 3]).batch_size, 4);
         }
     }
+}
+
+#[test]
+#[ignore = "needs downloads"]
+fn the_memory_of_a_panorama_is_freed_after_its_run() {
+    const WIDTH: u32 = 12_000;
+    // Like attention, this model compares each column with every other column.
+    let nodes = [
+        node("Transpose", &["x"], &["columns"], &[integers("perm", &[0, 1, 3, 2])]),
+        node("MatMul", &["columns", "x"], &["scores"], &[]),
+        node("ReduceMax", &["scores"], &["y"], &[integers("axes", &[1, 2, 3])]),
+    ];
+    let inputs = [value("x", 1, &[-1, 1, -1, -1])];
+    let file = file(graph(&nodes, &[], &inputs, &[value("y", 1, &[-1, 1, 1, 1])]));
+    let input = InputSpec { fit: Fit::Variable, width: WIDTH, ..input(1, 4) };
+    let model = load(input.clone(), &file).expect("valid");
+    let values = vec![1.0; input.len()];
+    let list = [InputTensor { height: 4, width: WIDTH, values }.into()];
+    let images = Images { list: &list, normalization: &any_normalization(&input) };
+
+    let before = process_memory("VmRSS:");
+    let outputs = model.run(images, &["y"]).expect("runs");
+    assert_eq!(outputs[0]["y"].clone().into_floats(), [4.0]);
+    let scores_bytes = u64::from(WIDTH).pow(2) * size_of::<f32>() as u64;
+    let kept_bytes = process_memory("VmRSS:").saturating_sub(before);
+    assert!(kept_bytes < scores_bytes / 2, "{kept_bytes} of {scores_bytes} bytes are kept");
 }
 
 #[test]

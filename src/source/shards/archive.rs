@@ -88,9 +88,12 @@ pub(super) fn read_section(
     scan.skip_waiting();
     scan.section.is_compressed = scan.reader.is_compressed();
     scan.section.read_bytes = scan.reader.stored_offset();
-    let Scan { mut section, members, kept, .. } = scan;
-    members.into_samples(&kept, |sample| section.push(sample, file.path.0.len()));
-    section.finish(start, end)
+    let members = std::mem::take(&mut scan.members);
+    let push = |sample| scan.section.push(sample, file.path.0.len());
+    for unused_label in members.into_samples(&scan.kept, push) {
+        scan.skip(&unused_label, &Skip::NotAnImage);
+    }
+    scan.section.finish(start, end)
 }
 
 /// The state of a scan of the members in one section of an archive.
@@ -238,7 +241,8 @@ impl<'a> Scan<'a> {
             return self.add_image(header, Vec::new());
         }
         let is_kept = self.kept.iter().any(|kept| strip_extension(name, kept).is_some());
-        if is_kept || strip_extension(name, LABEL_EXTENSION).is_some() {
+        let is_sidecar = is_kept || strip_extension(name, LABEL_EXTENSION).is_some();
+        if is_sidecar {
             self.add_sidecar(&header)?;
         } else if *kind == MemberKind::Regular && !has_data_extension(name.as_ref()) {
             let start = self.reader.extend(Vec::new(), HEADER_BYTES.min(*length))?;
@@ -249,7 +253,8 @@ impl<'a> Scan<'a> {
         if self.extensions.len() < NAMES_MAX {
             self.extensions.insert(split_key(name).1.to_lowercase());
         }
-        if !is_kept && self.sample.images == 0 {
+        // A sidecar may belong to an image elsewhere in the section, if the archive is unsorted.
+        if !is_sidecar && self.sample.images == 0 {
             self.sample.waiting.push(header.name);
         }
         if self.sample.waiting.len() >= NAMES_MAX {

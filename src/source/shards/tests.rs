@@ -194,6 +194,17 @@ fn members_that_nobody_holds_share_a_request() {
 }
 
 #[test]
+fn only_a_label_without_an_image_is_skipped_in_an_unsorted_archive() {
+    let names = ["a.cls", "b.png", "c.cls", "a.png", "b.cls"];
+    let content = |name: &str| if name.ends_with("png") { image(0, 99) } else { name.into() };
+    let shard = Shard::new("s.tar", tar_of(names.map(|name| (name, content(name)))), &[]);
+    let page = shard.pages().remove(0).page;
+    let truths = Vec::from_iter(page.files.iter().map(|file| file.truth.as_deref()));
+    assert_eq!(truths, [Some("b.cls"), Some("a.cls")]);
+    assert_eq!(page.findings.skipped.total(), 1);
+}
+
+#[test]
 fn every_member_is_an_input_part_of_a_sample_or_a_skip() {
     let long = format!("{}/a.left.png", "d".repeat(200));
     let names = [&long, "./b.PNG", "b.json", "._b.png", "no extension", "notes.md", "c.wav"];

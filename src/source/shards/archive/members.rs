@@ -56,10 +56,15 @@ pub(super) struct Members {
 impl Members {
     /// Passes each image to `push`, with the text of its sidecar files (such as `a.txt` for
     /// `a.jpg`) whose extensions are in `kept`. One error row follows if any such file has no
-    /// image.
-    pub(super) fn into_samples(mut self, kept: &[String], mut push: impl FnMut(Sample)) {
+    /// image. Returns the names of the members with a label that belongs to no image.
+    pub(super) fn into_samples(
+        mut self,
+        kept: &[String],
+        mut push: impl FnMut(Sample),
+    ) -> Vec<String> {
         let matches = |extension: &str| match_images(&self.images, &self.sidecars, extension);
         let labels = matches(LABEL_EXTENSION);
+        let unused_labels = find_orphans(&self.images, &self.sidecars, LABEL_EXTENSION, &labels);
         let columns = Vec::from_iter(kept.iter().map(|extension| (extension, matches(extension))));
         let orphans = columns.iter().find_map(|(extension, matches)| {
             let mut orphans = find_orphans(&self.images, &self.sidecars, extension, matches);
@@ -85,6 +90,7 @@ impl Members {
         if let Some(content) = orphans {
             push(Sample::bare(content));
         }
+        unused_labels.into_iter().map(|index| self.sidecars[index].name.clone()).collect()
     }
 
     /// Returns the text of the sidecar file that was `found` for an image, or null if it has none.

@@ -389,10 +389,19 @@ fn connect(
 
 /// Starts a temporary node for `command`.
 fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<TemporaryNode>)> {
-    ensure!(
-        !command.lacks_output(),
-        "`infer` needs a place for its rows, because no cluster is in use: add `--out rows.parquet`"
-    );
+    if command.lacks_output() {
+        // A single image needs no `--out`, so the advice would not help if its name is mistyped.
+        if let Err(error) = command.check_local_dataset() {
+            bail!(
+                "{error}. No cluster is in use, so the dataset must be on this machine, and several \
+                 images need `--out rows.parquet`"
+            );
+        }
+        bail!(
+            "`infer` needs a place for its rows, because no cluster is in use: add `--out \
+             rows.parquet`"
+        );
+    }
     ensure!(
         command.can_run_standalone(),
         "this command needs a cluster, but --node or $DLC_NODE is `{PRIVATE}`: give it a node's \

@@ -7,6 +7,7 @@ use dlc_client::jobs::request::parse_dataset;
 use dlc_protocol::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
+use crate::CommandError;
 use crate::files::Retention;
 use crate::jobs::evaluate::EvaluateArguments;
 use crate::jobs::infer::{InferArguments, UsageError, dataset};
@@ -284,6 +285,17 @@ impl Command {
     /// Returns whether the command is `infer`, and needs a running cluster to keep its rows.
     pub fn lacks_output(&self) -> bool {
         matches!(self, Command::Infer(infer) if infer.lacks_output())
+    }
+
+    /// Checks that the dataset of `infer` exists without a cluster.
+    ///
+    /// # Errors
+    /// The dataset is a path or a glob that names no files.
+    pub fn check_local_dataset(&self) -> Result<(), CommandError> {
+        match self {
+            Command::Infer(infer) => infer.check_local_dataset(),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the command needs no existing cluster state, so that `dlc` can run it on a

@@ -40,7 +40,8 @@ pub enum EvaluationError {
     /// The rows have no predicted labels.
     #[error(
         "{0} has only embeddings, maps or raw outputs, and no labels to evaluate: run `infer` with \
-         a classifier as its first model"
+         a classifier as its first model. A classifier's table must keep the order of its columns \
+         `file`, `label`, `confidence` and `error`"
     )]
     NoPredictions(Origin),
     /// A detection job was given neither true boxes nor a report to write.
@@ -94,7 +95,7 @@ pub enum EvaluationError {
     #[error(
         "the dataset {0} has no true labels for the table's rows: use one subdirectory per class, \
          a labels.csv with the columns `file` and `label`, a column `label` in Parquet files or \
-         lists, or `.cls` members in tar shards"
+         lists, or `.cls` members in tar shards. The predictions in a table of results do not count"
     )]
     UnlabelledDataset(String),
     /// No row has a true label, and the dataset's labels, as this machine reads them, are unusable.

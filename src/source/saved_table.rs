@@ -43,7 +43,10 @@ enum Fault {
     Damaged(DamagedPart),
     #[error("it is malformed: {0}")]
     Manifest(serde_json::Error),
-    #[error("it has no Parquet files: name the file or the directory that `infer --out` wrote")]
+    #[error(
+        "it has no Parquet files, and subdirectories are not searched: name the file or the \
+         directory that `infer --out` wrote"
+    )]
     NoFiles,
 }
 

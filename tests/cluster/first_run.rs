@@ -194,6 +194,8 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
         |path| format!("cannot open the directory {path}: No such file or directory (os error 2)");
     let download = "If you mean the dataset on Hugging Face, download it first: `hf download \
                     ylecun/mnist --repo-type dataset --local-dir ylecun/mnist`";
+    let local = "No cluster is in use, so the dataset must be on this machine, and several images \
+                 need `--out rows.parquet`";
     for (line, status, sentence) in [
         (
             "infer lenet photos -o r.csv --normalise",
@@ -234,6 +236,30 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
             "infer lenet ylecun/mnist -o r.csv",
             1,
             &format!("{}. {download}", missing("ylecun/mnist")),
+        ),
+        (
+            "infer lenet ylecun/mnist",
+            2,
+            &format!("{}. {download}. {local}", missing("ylecun/mnist")),
+        ),
+        ("infer lenet cat.jpg", 2, &format!("no file matches cat.jpg. {local}")),
+        ("train pets photos/bar0.png photos/bar1.png", 2, &glob.replace("infer", "train")),
+        (
+            "evaluate r.csv --dataset photos/bar0.png photos/bar1.png",
+            2,
+            &glob.replace("infer", "evaluate"),
+        ),
+        (
+            "evaluate typo.csv",
+            1,
+            "cannot read the table typo.csv: there is no such file: name the file or the directory \
+             that `infer --out` wrote",
+        ),
+        (
+            "evaluate photos/bar0.png",
+            1,
+            "cannot read the table photos/bar0.png: it is a file, but its name does not end in \
+             .parquet, .csv or .jsonl",
         ),
         ("infer lenet photos/mnist -o r.csv", 1, &missing("photos/mnist")),
         ("predict lenet photos", 2, "there is no command `predict`: type `dlc infer` instead"),

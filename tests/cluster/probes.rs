@@ -153,11 +153,15 @@ fn a_table_of_results_is_no_dataset_but_a_list_is() {
         }
     }
 
-    // Beside its images, a table is a usable list. But its labels may be predictions.
+    // Beside its images, a table is a usable list. But its labels are predictions.
     fs::rename(home.join("rows.csv"), home.join("sides/rows.csv")).unwrap();
     run(home, "infer columns.onnx sides/rows.csv --out -", 0);
-    assert!(run(home, "train mine sides/rows.csv", 1).contains("and not predictions"));
-    run(home, "train mine sides/rows.csv --column file --model columns.onnx", 0);
+    for command in ["train mine sides/rows.csv", "train mine sides/rows.csv --column file"] {
+        assert!(run(home, command, 1).contains("and not predictions"));
+    }
+    let rows = fs::read_to_string(home.join("sides/rows.csv")).unwrap();
+    fs::write(home.join("sides/corrected.csv"), rows.replacen("confidence", "old", 1)).unwrap();
+    run(home, "train mine sides/corrected.csv --model columns.onnx", 0);
 
     let mut list = String::from("file,label\n");
     for shade in 150..155 {

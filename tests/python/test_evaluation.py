@@ -180,6 +180,33 @@ def test_rows_that_do_not_belong_to_the_dataset_are_counted_or_refused():
     assert "truncated or changed" in refusal("parts")
 
 
+def test_predictions_are_never_true_labels():
+    write_labels("list.csv", [f"photos/{file}" for file in FILES], TRUTHS)
+    for table in ["rows.csv", "rows.jsonl", "rows.parquet"]:
+        assert infer("colors.onnx", "list.csv", "--out", table)["accuracy"] == 9 / 11
+        assert infer("colors.onnx", table, "--out=again.csv")["accuracy"] is None
+    frame = pq.read_table("rows.parquet").to_pandas()
+    assert dlc.evaluate(frame.set_index("file"), "list.csv")["correct"] == 9
+    with_images = frame.assign(file=[Path(file).read_bytes() for file in frame["file"]])
+    for dataset in ["rows.csv", frame, with_images]:
+        with pytest.raises(dlc.InvalidInputError, match="predictions in a table of results"):
+            dlc.evaluate(dlc.infer("colors.onnx", dataset, column="file"), dataset, column="file")
+    # A user who has corrected the labels says so by deleting the confidences.
+    assert dlc.evaluate(frame, frame.drop(columns="confidence"), column="file")["correct"] == 12
+
+
+def test_infer_says_that_its_accuracy_includes_unknown_classes(capfd):
+    warning = "the model lacks some of the dataset's classes"
+    write_labels("photos/labels.csv", FILES, TRUTHS)
+    infer("colors.onnx", "photos", "--out=rows.csv")
+    assert warning not in capfd.readouterr().err
+    write_labels("photos/labels.csv", FILES, ["Red", *TRUTHS[1:]])
+    # The second run computes nothing, and reads the table again for its accuracy.
+    for _ in range(2):
+        assert infer("colors.onnx", "photos", "--out=parts/")["accuracy"] == 8 / 11
+        assert warning in capfd.readouterr().err
+
+
 def test_images_in_memory_must_keep_their_order(capfd):
     images = [Path("photos", file).read_bytes() for file in FILES]
     frame = pa.table({"image": images, "label": TRUTHS})

@@ -106,6 +106,14 @@ impl InferArguments {
         self.out.is_none() && (parent::is_program() || !dataset::is_image(&self.request.dataset))
     }
 
+    /// Checks that the dataset exists without a cluster. A list on standard input is left unread.
+    pub(crate) fn check_local_dataset(&self) -> Result<(), CommandError> {
+        if self.request.dataset != dataset::STDIN {
+            dataset::resolve_without_node(&self.request.dataset)?;
+        }
+        Ok(())
+    }
+
     /// Returns the absolute path or the S3 address of `--out DIR/`, or `None` for any other output.
     pub(crate) fn destination(&self) -> Option<String> {
         let out = self.out.as_ref().filter(|out| destination::is_destination(out))?;

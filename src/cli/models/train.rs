@@ -122,7 +122,9 @@ fn check_local_dataset(
     selection: &Selection,
 ) -> Result<BTreeSet<String>, CommandError> {
     match dataset::find_result_table(dataset, selection) {
-        Some(ResultTable::WithImages) => return Err(TableError::Predictions(dataset.into()).into()),
+        Some(ResultTable::WithoutLabels) => {
+            return Err(TableError::Predictions(dataset.into()).into());
+        }
         Some(ResultTable::WithoutImages) => return Err(TableError::NoImages(dataset.into()).into()),
         None => {}
     }
@@ -294,8 +296,8 @@ enum TableError {
     NoImages(String),
     #[error(
         "{0} is a table of results, but `train` needs true labels, and not predictions: name the \
-         labelled dataset. If the table's column `label` is correct, name its column of images, as \
-         in `--column file`"
+         labelled dataset. If you have corrected the table's column `label`, delete its column \
+         `confidence`"
     )]
     Predictions(String),
 }

@@ -5,6 +5,7 @@ use dlc_evaluation::metrics::describe_accuracy;
 use dlc_evaluation::{RowsSummary, classification};
 use dlc_protocol::client::{JobInfo, JobSummary};
 use dlc_protocol::parts::PartsSummary;
+use dlc_util::terminal::notice;
 use serde_json::{Value, json};
 
 use crate::output::report::StoredJob;
@@ -18,6 +19,8 @@ const REREAD_BYTES_MAX: u64 = 16 << 20;
 struct Score {
     correct: u64,
     labelled: u64,
+    /// Whether the dataset has classes that the model cannot predict.
+    has_unknown_classes: bool,
 }
 
 /// Adds the accuracy of the table of a completed job to the summary `text` and to `json`.
@@ -30,8 +33,13 @@ pub(crate) fn add_accuracy(
     let score = score(client, ended);
     json["accuracy"] =
         json!(score.as_ref().map(|score| score.correct as f64 / score.labelled as f64));
-    if let Some(Score { correct, labelled }) = score {
-        *text += &format!("\n{}", describe_accuracy(correct, labelled, "labelled image"));
+    let Some(Score { correct, labelled, has_unknown_classes }) = score else { return };
+    *text += &format!("\n{}", describe_accuracy(correct, labelled, "labelled image"));
+    if has_unknown_classes {
+        notice(
+            "warning: the model lacks some of the dataset's classes, so their images count as wrong \
+             in the accuracy. `evaluate` names these classes",
+        );
     }
 }
 
@@ -47,7 +55,11 @@ fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Option<Sc
 
 fn counted_score(info: &JobInfo) -> Option<Score> {
     let accuracy = info.accuracy.as_ref().filter(|accuracy| accuracy.ratio().is_some())?;
-    Some(Score { correct: accuracy.correct, labelled: accuracy.labelled })
+    Some(Score {
+        correct: accuracy.correct,
+        labelled: accuracy.labelled,
+        has_unknown_classes: accuracy.has_unknown_classes(),
+    })
 }
 
 fn reread_score(client: &mut Client, info: &JobInfo, table: &PartsSummary) -> Option<Score> {
@@ -61,5 +73,10 @@ fn reread_score(client: &mut Client, info: &JobInfo, table: &PartsSummary) -> Op
     let mut job = StoredJob { client, summary: stored };
     let evaluation = classification::evaluate(&mut job, &summary).ok()??;
     classification::accuracy(&summary, &evaluation)?;
-    Some(Score { correct: evaluation.correct(), labelled: evaluation.labelled() })
+    let unknown = classification::unknown_labels(&evaluation, &summary.classes);
+    Some(Score {
+        correct: evaluation.correct(),
+        labelled: evaluation.labelled(),
+        has_unknown_classes: !unknown.is_empty(),
+    })
 }

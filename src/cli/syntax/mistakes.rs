@@ -28,6 +28,11 @@ pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
         ErrorKind::UnknownArgument if words.iter().any(|word| word == "infer") => {
             explain_surplus(&argument, words)
         }
+        ErrorKind::UnknownArgument => {
+            let command =
+                words.iter().find(|word| ["train", "evaluate"].contains(&word.as_str()))?;
+            explain_paths(command, &argument, words)
+        }
         _ => None,
     }
 }
@@ -36,7 +41,6 @@ pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
 fn explain_surplus(surplus: &str, words: &[String]) -> Option<String> {
     let position = words.iter().position(|word| word == surplus)?;
     let previous = words[..position].last()?;
-    let is_path = |word: &str| Path::new(word).symlink_metadata().is_ok();
     // An existing path of the same kind as the dataset, as in `a.csv b.csv`, probably comes from a
     // glob that the shell has expanded, and is not meant as the output.
     let is_sibling = Path::new(previous).extension() == Path::new(surplus).extension()
@@ -46,15 +50,25 @@ fn explain_surplus(surplus: &str, words: &[String]) -> Option<String> {
             "`infer` takes one dataset: to write the table, type `--out {surplus}`"
         ));
     }
-    let paths = Vec::from_iter(words[position - 1..].iter().take_while(|word| is_path(word)));
+    explain_paths("infer", surplus, words)
+}
+
+/// Explains the word `surplus`, if it is the second of several paths where `command` takes one.
+fn explain_paths(command: &str, surplus: &str, words: &[String]) -> Option<String> {
+    let first = words.iter().position(|word| word == surplus)?.checked_sub(1)?;
+    let paths = Vec::from_iter(words[first..].iter().take_while(|word| is_path(word)));
     if paths.len() < 2 {
         return None;
     }
     Some(format!(
-        "`infer` takes one dataset, but got several paths: put a glob in quotes, as in '{}', so that \
-         the shell does not expand it",
+        "`{command}` takes one dataset, but got several paths: put a glob in quotes, as in '{}', so \
+         that the shell does not expand it",
         guess_glob(&paths)
     ))
+}
+
+fn is_path(word: &str) -> bool {
+    Path::new(word).symlink_metadata().is_ok()
 }
 
 /// Returns a glob that a shell could have expanded to `paths`.

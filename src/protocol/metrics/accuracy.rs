@@ -32,6 +32,11 @@ impl Accuracy {
         Some(self.correct as f64 / self.labelled as f64)
     }
 
+    /// Returns whether the model cannot predict some class of the sample.
+    pub fn has_unknown_classes(&self) -> bool {
+        self.classes.0.values().any(|is_known| !is_known)
+    }
+
     /// Adds the rows of `other`.
     pub fn merge(&mut self, other: &Accuracy) {
         self.correct += other.correct;

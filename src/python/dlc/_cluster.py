@@ -20,6 +20,10 @@ if TYPE_CHECKING:
     PathLike = str | os.PathLike[str]
 
 BATCH_ROWS = 4096
+# An `out` with such an ending is meant as a file, and not as a directory of parts.
+_OTHER_FORMATS = tuple(
+    ".arrow .feather .gz .h5 .json .ndjson .npy .npz .pkl .pq .pt .tsv .txt .xlsx .zip .zst".split()
+)
 
 
 def connect(node: str | None = None, *, cluster_key: PathLike | None = None) -> Cluster:
@@ -196,7 +200,13 @@ class Job:
 
 def names_file(out: PathLike) -> bool:
     """Returns whether `out` is a single file, and not a directory of parts."""
-    return os.fspath(out).lower().endswith((".parquet", ".csv", ".jsonl"))
+    name = os.fspath(out).lower()
+    if name.endswith(_OTHER_FORMATS) and not os.path.isdir(os.path.expanduser(out)):
+        raise InvalidInputError(
+            f"dlc cannot write the format of {out}: use a name that ends in .parquet, .csv or "
+            ".jsonl, or add a final slash for a directory of Parquet files"
+        )
+    return name.endswith((".parquet", ".csv", ".jsonl"))
 
 
 def out_argument(out: PathLike) -> str:

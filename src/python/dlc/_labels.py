@@ -1,7 +1,8 @@
 """Passes the true labels of a table in memory on to the command line.
 
 They are in the column `label`. A dataset of Hugging Face has class numbers there, and the names of
-the classes in the metadata of its schema.
+the classes in the metadata of its schema. A classifier's table of results has its predictions in
+that column, and so it has no true labels.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 _HUB_KEY = b"huggingface"
+# As in src/source/shards/columns.rs, these columns mark a classifier's table of results.
+RESULT_COLUMNS = ("label", "confidence", "error")
 
 
 def class_metadata(schema: pa.Schema) -> dict[bytes, bytes] | None:
@@ -27,7 +30,7 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
     """Writes `labels.csv` into `directory`, if `table` has true labels."""
     import pyarrow as pa
 
-    if table.column_names.count("label") != 1:
+    if table.column_names.count("label") != 1 or set(RESULT_COLUMNS) <= set(table.column_names):
         return
     kind = table.schema.field("label").type
     # A column of masks or of boxes may be large, and holds no classes.

@@ -9,7 +9,7 @@ use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_table::TableFormat;
 
 use crate::directory::Root;
-use crate::error::{RootError, ShareError, SourceError};
+use crate::error::{FileError, RootError, ShareError, SourceError};
 use crate::glob::Glob;
 use crate::shares::Shares;
 use crate::store::{Entry, EntryKind, Store};
@@ -21,6 +21,10 @@ pub(crate) enum OpenError {
     Share(#[from] ShareError),
     #[error(transparent)]
     Root(#[from] RootError),
+    #[error("there is no such file: name the file or the directory that `infer --out` wrote")]
+    Missing,
+    #[error("it is a file, but its name does not end in .parquet, .csv or .jsonl")]
+    UnknownFormat,
     #[error("{0}: {1}")]
     File(RelativePath, SourceError),
 }
@@ -36,7 +40,13 @@ pub(crate) struct TableFiles {
 impl TableFiles {
     /// Opens `table`, which is a file or a directory, on this machine or in a bucket. May block.
     pub(crate) fn open(table: &str) -> Result<TableFiles, OpenError> {
-        if is_single_file(table) { open_file(table) } else { open_directory(table) }
+        if is_single_file(table) {
+            return open_file(table);
+        }
+        if !is_in_bucket(table) && Path::new(table).is_file() {
+            return Err(OpenError::UnknownFormat);
+        }
+        open_directory(table)
     }
 }
 
@@ -58,7 +68,10 @@ fn open_file(table: &str) -> Result<TableFiles, OpenError> {
     let (directory, name) = table.rsplit_once('/').unwrap_or((".", table));
     let store = open_store(&format!("{directory}/"))?;
     let path = RelativePath(name.as_bytes().into());
-    let stamp = store.stamp(&path).map_err(|cause| OpenError::File(path.clone(), cause))?;
+    let stamp = store.stamp(&path).map_err(|cause| match cause {
+        SourceError::File(FileError::Missing | FileError::ObjectMissing) => OpenError::Missing,
+        cause => OpenError::File(path.clone(), cause),
+    })?;
     Ok(TableFiles { store, files: vec![FilePart::whole(path, stamp)], is_directory: false })
 }
 

@@ -11,6 +11,8 @@ use crate::names::has_image_extension;
 
 /// The column with the true labels.
 pub(super) const LABEL_COLUMN: &str = "label";
+/// A table with all these columns is a classifier's table of results.
+const RESULT_COLUMNS: [&str; 3] = [LABEL_COLUMN, "confidence", "error"];
 /// The number of rows that are examined to detect the input column.
 pub(super) const SURVEY_ROWS: usize = 100;
 /// How many bytes of a tar or JSON Lines file are searched for the kept columns. These formats have
@@ -139,6 +141,12 @@ pub(super) fn is_name_of_addresses(text: &str) -> bool {
     let name = text.trim().to_lowercase();
     let ends_with = |word: &&str| name.ends_with(word) || name.ends_with(&format!("{word}s"));
     !name.contains('/') && ADDRESS_WORDS.iter().any(ends_with)
+}
+
+/// Returns whether a table's [`LABEL_COLUMN`] holds predictions instead of true labels. A model that
+/// is compared with its own predictions would have an accuracy of 100 %.
+pub(super) fn has_predictions(has_column: impl Fn(&str) -> bool) -> bool {
+    RESULT_COLUMNS.into_iter().all(has_column)
 }
 
 /// Returns the index of the column `name` among `names`.

@@ -18,20 +18,21 @@ use crate::source::Source;
 /// directory has hardly any other files, so a large directory of images need not be listed.
 const SEARCHED_ENTRIES: usize = 32;
 
-/// A dataset that has the columns of a table of results.
+/// A dataset that has the columns of a table of results, and what it lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResultTable {
-    /// The table works as a list or as shards, for example because its `file` has URLs. Its column
-    /// `label` may hold predictions, which a job would take for true labels.
-    WithImages,
+    /// The table works as a list or as shards, for example because its `file` has URLs. But none of
+    /// its first rows has a true label.
+    WithoutLabels,
     /// None of the table's first rows leads to an image.
     WithoutImages,
 }
 
 impl ResultTable {
-    /// Examines the first file that `glob` selects in the local `directory`. Returns `None` if that
-    /// file is not a table of results, or cannot be read. May block.
-    pub fn find(directory: &Path, glob: Option<&str>) -> Option<ResultTable> {
+    /// Examines the first file that `glob` selects in the local `directory`, whose images are in
+    /// `column`, or else in `file`. Returns `None` if that file is not a table of results, has both
+    /// images and true labels, or cannot be read. May block.
+    pub fn find(directory: &Path, glob: Option<&str>, column: Option<&str>) -> Option<ResultTable> {
         let mut selection = Selection { glob: glob.map(Into::into), ..Selection::default() };
         if selection.format() == Format::Images && has_parts(directory) {
             selection.detected = Some(Format::Parquet);
@@ -42,17 +43,21 @@ impl ResultTable {
         // The entries of a list are resolved against an absolute path.
         let source = Source::local(&directory.canonicalize().ok()?, selection.clone()).ok()?;
         let file = source.files().ok()?.next()?.ok()?;
-        selection.column = Some("file".into());
+        selection.column = Some(column.unwrap_or("file").into());
         selection.kept = vec![KeptColumn::new("error")];
+        if column.is_some_and(|column| column != "file") {
+            selection.kept.push(KeptColumn::new("file"));
+        }
         let (_, lacking) = survey::resolve(&source, &file, &selection).ok()?;
         if !lacking.is_empty() {
             return None;
         }
         let inputs = list_shard(&source, &first_cursor(&file), &[]).ok()?.page.files;
-        if inputs.iter().take(SURVEY_ROWS).any(may_be_image) {
-            return Some(ResultTable::WithImages);
+        // A user who has named the column knows that it leads to images.
+        if column.is_none() && !inputs.iter().take(SURVEY_ROWS).any(may_be_image) {
+            return Some(ResultTable::WithoutImages);
         }
-        Some(ResultTable::WithoutImages)
+        inputs.iter().all(|input| input.truth.is_none()).then_some(ResultTable::WithoutLabels)
     }
 }
 

@@ -215,15 +215,14 @@ pub(crate) fn resolve(
     Ok(Dataset { name, unshared: None })
 }
 
-/// Examines whether the local `dataset` is a table of results. A user who has named its column of
-/// images with `--column` means it as a dataset, so the answer is then `None`.
+/// Examines whether the local `dataset` is a table of results that lacks images or true labels.
 pub(crate) fn find_result_table(dataset: &str, selection: &Selection) -> Option<ResultTable> {
-    if selection.column.is_some() || is_in_bucket(dataset) {
+    if is_in_bucket(dataset) {
         return None;
     }
     let (directory, glob) = split(dataset);
     let _watch = progress::watch(directory.as_ref());
-    ResultTable::find(directory.as_ref(), glob.as_deref())
+    ResultTable::find(directory.as_ref(), glob.as_deref(), selection.column.as_deref())
 }
 
 /// Detects the format of the files that `selection` selects in `directory`. Fails if there are no
@@ -245,18 +244,24 @@ fn examine(
 ///
 /// # Errors
 /// `dataset` names no files.
-pub(crate) fn resolve_without_node(dataset: &str) -> Result<Dataset, LocalDatasetError> {
+pub(crate) fn resolve_without_node(dataset: &str) -> Result<Dataset, CommandError> {
     if dataset == STDIN {
-        return read_stdin(&Selection::default());
+        return Ok(read_stdin(&Selection::default())?);
     }
-    check_scheme(dataset)?;
-    let name = if is_in_bucket(dataset) { dataset.into() } else { resolve_local(dataset)? };
+    check_scheme(dataset).map_err(LocalDatasetError::from)?;
+    if is_in_bucket(dataset) {
+        return Ok(Dataset { name: dataset.into(), unshared: None });
+    }
+    let name = resolve_local(dataset).map_err(|error| suggest_download(dataset, error.into()))?;
     Ok(Dataset { name, unshared: None })
 }
 
 /// Returns the local `dataset` with the real path of its directory.
 fn resolve_local(dataset: &str) -> Result<String, LocalDatasetError> {
     let (directory, glob) = split(dataset);
+    if glob.is_none() && has_image_extension(dataset.as_ref()) && !exists(dataset) {
+        return Err(LocalDatasetError::NoMatch(dataset.into()));
+    }
     let real = real_directory(&directory)?;
     if glob.is_some() && !has_match(&directory, glob.as_deref()) {
         return Err(LocalDatasetError::NoMatch(dataset.into()));

@@ -56,8 +56,10 @@ impl Layout {
         {
             return Err(ContentError::UploadedImages);
         }
-        let label =
-            file.find(LABEL_COLUMN).ok().flatten().filter(|label| label.kind.is_printable());
+        let names = file.column_names();
+        let has_predictions = columns::has_predictions(|name| names.contains(&name.into()));
+        let label = file.find(LABEL_COLUMN).ok().flatten();
+        let label = label.filter(|label| label.kind.is_printable() && !has_predictions);
         let kept = selection.kept.iter().map(|column| file.find(&column.name));
         let kept: Vec<Option<Column>> = kept.collect::<Result<_, _>>()?;
         let leaves =

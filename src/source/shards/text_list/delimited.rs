@@ -59,11 +59,12 @@ impl Fields {
         let kept = selection.kept.iter().map(|kept| {
             position(&names, &kept.name)?.map_or_else(|| columns::find(&names, &kept.name), Ok)
         });
+        let has_predictions = columns::has_predictions(|name| names.contains(&name.into()));
         Ok(Fields {
             delimiter: Some(delimiter),
             column: Some(names[address].clone()),
             address,
-            label: position(&names, LABEL_COLUMN)?,
+            label: position(&names, LABEL_COLUMN)?.filter(|_| !has_predictions),
             kept: kept.collect::<Result<_, _>>()?,
             names,
         })

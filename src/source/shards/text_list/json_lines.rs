@@ -132,6 +132,7 @@ impl JsonColumns {
         let label = get(LABEL_COLUMN);
         let truth = match label.kind() {
             JsonKind::Null | JsonKind::Array | JsonKind::Object => None,
+            _ if columns::has_predictions(|name| object.get(name).is_some()) => None,
             _ => label.text().ok().and_then(|text| truth(&text)),
         };
         let cells = Vec::from_iter(self.kept.iter().map(|column| get(&column.name)));

@@ -46,7 +46,9 @@ fn of_columns(columns: &[&str]) -> OutputSpec {
     let (scalars, rest) = columns.split_at(error);
     let has_scalars = |names: [&str; 2]| names.iter().all(|name| scalars.contains(name));
     // After any other column, `label` may be a true label that the user has joined to the table.
-    let has_prediction = scalars.windows(3).any(|names| names == ["file", "label", "confidence"]);
+    // No column precedes it if `file` is the index of a pandas frame, which pandas writes last.
+    let has_prediction = scalars.windows(3).any(|names| names == ["file", "label", "confidence"])
+        || scalars.starts_with(&["label", "confidence"]) && rest.contains(&"file");
     let kind = match rest {
         _ if has_prediction => OutputKind::Classification,
         [_, "embedding", ..] => return OutputSpec::embedding(),
@@ -69,6 +71,7 @@ mod tests {
     fn kept_columns_are_not_taken_for_results() {
         for (header, kind) in [
             ("file,label,confidence,error,embedding,input_label", OutputKind::Classification),
+            ("label,confidence,error,file", OutputKind::Classification),
             ("file,error,embedding,label,confidence", OutputKind::Embedding),
             ("file,score,error,label,confidence,width,height,boxes", OutputKind::Raw),
             ("file,predicted,label,confidence,error", OutputKind::Raw),

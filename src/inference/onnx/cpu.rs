@@ -56,7 +56,7 @@ pub(crate) struct CpuModel {
     pub(super) input: InputSpec,
     signature: Signature,
     /// The session that splits each operator across all compute threads. Used if there are fewer
-    /// images than threads, or if there is no `per_thread` session.
+    /// images than threads, if one is a panorama, or if there is no `per_thread` session.
     intra_op: Session,
     /// The single-threaded session that all compute threads run concurrently. `None` if there is
     /// one compute thread, or if the session would need too much memory.
@@ -176,6 +176,11 @@ impl CpuModel {
         BATCH_BYTES_MIN.max(self.image_bytes * self.batch_size as u64) * (threads + 1) as u64
     }
 
+    /// Returns whether one of the `images` is larger than the image of the warm-up.
+    fn has_panorama(&self, images: &[InputImage]) -> bool {
+        images.iter().any(|image| exceeds_test_size(&self.input, image.layout.area()))
+    }
+
     /// Runs `images` as one batch. Exceeding its time limit kills this process.
     fn run_batch(
         &self,
@@ -187,9 +192,8 @@ impl CpuModel {
         let image_time = self.image_time.mul_f64(growth(&self.input));
         let time = TIME_SLACK + TIME_FACTOR * count as u32 * image_time;
         let _limit = TimeLimit::of_thread(time)?;
-        // A panorama can take gigabytes. If one session kept them, the other might run out of memory.
-        let is_large = exceeds_test_size(&self.input, images[0].layout.area());
-        let arena = if is_large { Arena::Shrink } else { Arena::Keep };
+        // The arena would keep a panorama's gigabytes, and could not reuse them for a wider image.
+        let arena = if self.has_panorama(images) { Arena::Shrink } else { Arena::Keep };
         self.signature.batch(images)?.run(session, names, arena)
     }
 }
@@ -199,8 +203,10 @@ impl Model for CpuModel {
     fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         let batch_sizes = self.signature.batch_sizes(outputs, self.batch_size)?;
         let threads = rayon::current_num_threads();
+        // The memory may not suffice for a panorama on each thread.
+        let is_data_parallel = images.list.len() >= threads && !self.has_panorama(images.list);
         let (session, threads, shares) = match &self.per_thread {
-            Some(session) if images.list.len() >= threads => (session, threads, 2 * threads),
+            Some(session) if is_data_parallel => (session, threads, 2 * threads),
             _ => (&self.intra_op, 1, 1),
         };
         let schedule = Schedule { threads, shares, batch_sizes };

@@ -391,11 +391,8 @@ fn connect(
 fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<TemporaryNode>)> {
     if command.lacks_output() {
         // A single image needs no `--out`, so the advice would not help if its name is mistyped.
-        if let Err(error) = command.check_local_dataset() {
-            bail!(
-                "{error}. No cluster is in use, so the dataset must be on this machine, and several \
-                 images need `--out rows.parquet`"
-            );
+        if let Err(error) = command.check_dataset_exists() {
+            bail!("{error}. Without a cluster, several images also need `--out rows.parquet`");
         }
         bail!(
             "`infer` needs a place for its rows, because no cluster is in use: add `--out \

@@ -291,9 +291,9 @@ impl Command {
     ///
     /// # Errors
     /// The dataset is a path or a glob that names no files.
-    pub fn check_local_dataset(&self) -> Result<(), CommandError> {
+    pub fn check_dataset_exists(&self) -> Result<(), CommandError> {
         match self {
-            Command::Infer(infer) => infer.check_local_dataset(),
+            Command::Infer(infer) => infer.check_dataset_exists(),
             _ => Ok(()),
         }
     }

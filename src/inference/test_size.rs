@@ -17,17 +17,17 @@ pub(crate) fn test_size(input: &InputSpec) -> (u32, u32) {
     Plan::new(input, (input.width.min(width_max), input.height)).tensor_size()
 }
 
-/// Returns whether a tensor with `area` pixels is larger than the tensor of a test image.
-pub(crate) fn exceeds_test_size(input: &InputSpec, area: usize) -> bool {
-    let (width, height) = test_size(input);
-    area > width as usize * height as usize
-}
-
 /// Returns how many times the time and memory of a test image the model's largest input may need.
 pub(crate) fn growth(input: &InputSpec) -> f64 {
+    growth_at(input, input.width as usize * input.height as usize)
+}
+
+/// Returns how many times the time and memory of a test image a tensor of `area` pixels may need.
+/// The result is at least 1.
+pub(crate) fn growth_at(input: &InputSpec, area: usize) -> f64 {
     let (width, height) = test_size(input);
-    let pixels = f64::from(width) * f64::from(height);
-    (f64::from(input.width) * f64::from(input.height) / pixels).max(1.0).powi(2)
+    let test_area = f64::from(width) * f64::from(height);
+    (area as f64 / test_area).max(1.0).powi(2)
 }
 
 #[cfg(test)]

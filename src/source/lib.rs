@@ -80,7 +80,7 @@ pub use self::read_ahead::ReadAhead;
 pub use self::revisions::revise_entries;
 pub use self::saved_table::{RecordedJob, SavedFile, SavedTable, SavedTableError};
 pub use self::shards::parquet::{check_parquet, run_if_sandboxed};
-pub use self::shards::{Decompressors, ResultTable, ShardPage, list_shard};
+pub use self::shards::{Decompressors, ResultTable, ShardPage, has_predictions, list_shard};
 pub use self::shares::Shares;
 pub use self::source::Source;
 pub use self::store::{Entries, Entry, EntryKind, RootId, Skip, Store};

@@ -37,6 +37,7 @@ use dlc_protocol::source::selection::{Format, Selection};
 use dlc_protocol::{decode, encode};
 use serde::{Deserialize, Serialize};
 
+pub use self::columns::has_predictions;
 pub use self::decompression::Decompressors;
 use self::error::ShardError;
 pub use self::page::ShardPage;

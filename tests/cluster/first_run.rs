@@ -194,8 +194,7 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
         |path| format!("cannot open the directory {path}: No such file or directory (os error 2)");
     let download = "If you mean the dataset on Hugging Face, download it first: `hf download \
                     ylecun/mnist --repo-type dataset --local-dir ylecun/mnist`";
-    let local = "No cluster is in use, so the dataset must be on this machine, and several images \
-                 need `--out rows.parquet`";
+    let local = "Without a cluster, several images also need `--out rows.parquet`";
     for (line, status, sentence) in [
         (
             "infer lenet photos -o r.csv --normalise",
@@ -248,6 +247,11 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
             "evaluate r.csv --dataset photos/bar0.png photos/bar1.png",
             2,
             &glob.replace("infer", "evaluate"),
+        ),
+        (
+            "evaluate r.csv photos",
+            2,
+            "`evaluate` takes one table: for true labels, type `--dataset photos`",
         ),
         (
             "evaluate typo.csv",

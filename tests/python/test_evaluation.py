@@ -191,6 +191,9 @@ def test_predictions_are_never_true_labels():
     for dataset in ["rows.csv", frame, with_images]:
         with pytest.raises(dlc.InvalidInputError, match="predictions in a table of results"):
             dlc.evaluate(dlc.infer("colors.onnx", dataset, column="file"), dataset, column="file")
+    # A kept column comes after `error`, and still has the true labels.
+    kept = frame[["file", "error", "label", "confidence"]]
+    assert dlc.evaluate(frame, kept, column="file")["correct"] == 12
     # A user who has corrected the labels says so by deleting the confidences.
     assert dlc.evaluate(frame, frame.drop(columns="confidence"), column="file")["correct"] == 12
 

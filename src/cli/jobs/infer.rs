@@ -107,7 +107,7 @@ impl InferArguments {
     }
 
     /// Checks that the dataset exists without a cluster. A list on standard input is left unread.
-    pub(crate) fn check_local_dataset(&self) -> Result<(), CommandError> {
+    pub(crate) fn check_dataset_exists(&self) -> Result<(), CommandError> {
         if self.request.dataset != dataset::STDIN {
             dataset::resolve_without_node(&self.request.dataset)?;
         }

@@ -123,7 +123,7 @@ fn check_local_dataset(
 ) -> Result<BTreeSet<String>, CommandError> {
     match dataset::find_result_table(dataset, selection) {
         Some(ResultTable::WithoutLabels) => {
-            return Err(TableError::Predictions(dataset.into()).into());
+            return Err(TableError::NoLabels(dataset.into()).into());
         }
         Some(ResultTable::WithoutImages) => return Err(TableError::NoImages(dataset.into()).into()),
         None => {}
@@ -296,10 +296,10 @@ enum TableError {
     NoImages(String),
     #[error(
         "{0} is a table of results, but `train` needs true labels, and not predictions: name the \
-         labelled dataset. If you have corrected the table's column `label`, delete its column \
+         labelled dataset. If you have corrected a classifier's column `label`, delete its column \
          `confidence`"
     )]
-    Predictions(String),
+    NoLabels(String),
 }
 
 impl Failure for TableError {

@@ -25,13 +25,19 @@ pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
         ErrorKind::ValueValidation if argument == "[BATCH]" => {
             explain_surplus(&error.get(ContextKind::InvalidValue)?.to_string(), words)
         }
-        ErrorKind::UnknownArgument if words.iter().any(|word| word == "infer") => {
-            explain_surplus(&argument, words)
-        }
         ErrorKind::UnknownArgument => {
-            let command =
-                words.iter().find(|word| ["train", "evaluate"].contains(&word.as_str()))?;
-            explain_paths(command, &argument, words)
+            // The line of usage names the command, whereas one of the `words` may be a path.
+            let usage = error.get(ContextKind::Usage)?.to_string();
+            let is_command = |name| usage.split_whitespace().any(|word| word == name);
+            if is_command("infer") {
+                explain_surplus(&argument, words)
+            } else if is_command("train") {
+                explain_paths("train", &argument, words)
+            } else if is_command("evaluate") {
+                explain_evaluate(&argument, words)
+            } else {
+                None
+            }
         }
         _ => None,
     }
@@ -51,6 +57,15 @@ fn explain_surplus(surplus: &str, words: &[String]) -> Option<String> {
         ));
     }
     explain_paths("infer", surplus, words)
+}
+
+/// Explains a word of `evaluate` that is neither its table nor an option.
+fn explain_evaluate(surplus: &str, words: &[String]) -> Option<String> {
+    if words.windows(3).any(|three| three[0] == "--dataset" && three[2] == surplus) {
+        return explain_paths("evaluate", surplus, words);
+    }
+    let advice = format!("`evaluate` takes one table: for true labels, type `--dataset {surplus}`");
+    is_path(surplus).then_some(advice)
 }
 
 /// Explains the word `surplus`, if it is the second of several paths where `command` takes one.

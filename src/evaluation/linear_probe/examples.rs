@@ -27,7 +27,8 @@ enum Problem {
     Label(#[from] InvalidLabel),
     #[error(
         "none of its images has a true label: use one subdirectory per class, a labels.csv, a \
-         column `label` in Parquet files or lists, or `.cls` members in tar shards"
+         column `label` in Parquet files or lists, or `.cls` members in tar shards. The predictions \
+         in a table of results do not count"
     )]
     NoLabels,
     #[error("its only class is {0:?}, but at least 2 are needed: add images of another class")]

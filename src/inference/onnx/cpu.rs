@@ -22,7 +22,7 @@ use super::{
     STACK_BYTES, TEST_MODEL, first_session_bytes, limit_growth, release_freed_memory, warm_up_time,
 };
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
-use crate::test_size::{exceeds_test_size, growth};
+use crate::test_size::{growth, growth_at};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
@@ -176,9 +176,12 @@ impl CpuModel {
         BATCH_BYTES_MIN.max(self.image_bytes * self.batch_size as u64) * (threads + 1) as u64
     }
 
-    /// Returns whether one of the `images` is larger than the image of the warm-up.
+    /// Returns whether one of the `images` is a *panorama*: it is larger than the image of the
+    /// warm-up, and may need more than [`BATCH_BYTES_TARGET`].
     fn has_panorama(&self, images: &[InputImage]) -> bool {
-        images.iter().any(|image| exceeds_test_size(&self.input, image.layout.area()))
+        let area_max = images.iter().map(|image| image.layout.area()).max().unwrap_or(0);
+        let growth = growth_at(&self.input, area_max);
+        growth > 1.0 && growth * self.image_bytes as f64 > BATCH_BYTES_TARGET as f64
     }
 
     /// Runs `images` as one batch. Exceeding its time limit kills this process.

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 _HUB_KEY = b"huggingface"
-# As in src/source/shards/columns.rs, these columns mark a classifier's table of results.
-RESULT_COLUMNS = ("label", "confidence", "error")
+# The order of these columns tells predictions from true labels.
+RESULT_COLUMNS = ("file", "label", "confidence", "error")
 
 
 def class_metadata(schema: pa.Schema) -> dict[bytes, bytes] | None:
@@ -30,7 +30,7 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
     """Writes `labels.csv` into `directory`, if `table` has true labels."""
     import pyarrow as pa
 
-    if table.column_names.count("label") != 1 or set(RESULT_COLUMNS) <= set(table.column_names):
+    if table.column_names.count("label") != 1 or _has_predictions(table.column_names):
         return
     kind = table.schema.field("label").type
     # A column of masks or of boxes may be large, and holds no classes.
@@ -42,6 +42,13 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
         writer.writerow(["file", "label"])
         for row, label in enumerate(table["label"].to_pylist()):
             writer.writerow([file_of_row(row), _to_text(label, names)])
+
+
+def _has_predictions(columns: list[str]) -> bool:
+    """Returns whether `columns` are in the order of a classifier's table of results. If `file` is
+    the index of a frame, then it comes last."""
+    order = tuple(name for name in columns if name in RESULT_COLUMNS)
+    return order in (RESULT_COLUMNS, ("label", "confidence", "error", "file"))
 
 
 def _class_names(schema: pa.Schema) -> list[str]:

@@ -11,8 +11,6 @@ use crate::names::has_image_extension;
 
 /// The column with the true labels.
 pub(super) const LABEL_COLUMN: &str = "label";
-/// A table with all these columns is a classifier's table of results.
-const RESULT_COLUMNS: [&str; 3] = [LABEL_COLUMN, "confidence", "error"];
 /// The number of rows that are examined to detect the input column.
 pub(super) const SURVEY_ROWS: usize = 100;
 /// How many bytes of a tar or JSON Lines file are searched for the kept columns. These formats have
@@ -143,10 +141,20 @@ pub(super) fn is_name_of_addresses(text: &str) -> bool {
     !name.contains('/') && ADDRESS_WORDS.iter().any(ends_with)
 }
 
-/// Returns whether a table's [`LABEL_COLUMN`] holds predictions instead of true labels. A model that
-/// is compared with its own predictions would have an accuracy of 100 %.
-pub(super) fn has_predictions(has_column: impl Fn(&str) -> bool) -> bool {
-    RESULT_COLUMNS.into_iter().all(has_column)
+/// Returns whether a table with these `columns` is a classifier's table of results. Its column
+/// `label` then holds predictions, and not true labels.
+///
+/// The order decides, because `--keep` can copy a true `label` into any table. Predictions directly
+/// follow `file`, and come before `error`.
+pub fn has_predictions(columns: &[impl AsRef<str>]) -> bool {
+    let columns = Vec::from_iter(columns.iter().map(AsRef::as_ref));
+    let Some(error) = columns.iter().position(|name| *name == "error") else { return false };
+    let (before, after) = columns.split_at(error);
+    // If `file` is the index of a frame, then pandas writes it last.
+    if after.contains(&"file") {
+        return before.starts_with(&[LABEL_COLUMN, "confidence"]);
+    }
+    before.windows(3).any(|names| names == ["file", LABEL_COLUMN, "confidence"])
 }
 
 /// Returns the index of the column `name` among `names`.

@@ -44,6 +44,7 @@ impl ResultTable {
         let source = Source::local(&directory.canonicalize().ok()?, selection.clone()).ok()?;
         let file = source.files().ok()?.next()?.ok()?;
         selection.column = Some(column.unwrap_or("file").into());
+        // Asking to keep a column is the way to find out whether it exists.
         selection.kept = vec![KeptColumn::new("error")];
         if column.is_some_and(|column| column != "file") {
             selection.kept.push(KeptColumn::new("file"));
@@ -53,7 +54,7 @@ impl ResultTable {
             return None;
         }
         let inputs = list_shard(&source, &first_cursor(&file), &[]).ok()?.page.files;
-        // A user who has named the column knows that it leads to images.
+        // A named column is trusted to lead to images, because its first files may be missing.
         if column.is_none() && !inputs.iter().take(SURVEY_ROWS).any(may_be_image) {
             return Some(ResultTable::WithoutImages);
         }

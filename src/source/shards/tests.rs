@@ -202,6 +202,11 @@ fn only_a_label_without_an_image_is_skipped_in_an_unsorted_archive() {
     let truths = Vec::from_iter(page.files.iter().map(|file| file.truth.as_deref()));
     assert_eq!(truths, [Some("b.cls"), Some("a.cls")]);
     assert_eq!(page.findings.skipped.total(), 1);
+
+    // A kept label without an image gets an error row instead.
+    let shard = Shard::new("s.tar", tar_of(names.map(|name| (name, content(name)))), &["cls"]);
+    let page = shard.pages().remove(0).page;
+    assert_eq!((page.files.len(), page.findings.skipped.total()), (3, 0));
 }
 
 #[test]

@@ -90,6 +90,10 @@ impl Members {
         if let Some(content) = orphans {
             push(Sample::bare(content));
         }
+        // If the labels are kept, then the error row has reported these members already.
+        if kept.iter().any(|extension| extension.eq_ignore_ascii_case(LABEL_EXTENSION)) {
+            return Vec::new();
+        }
         unused_labels.into_iter().map(|index| self.sidecars[index].name.clone()).collect()
     }
 

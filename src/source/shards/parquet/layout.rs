@@ -56,8 +56,7 @@ impl Layout {
         {
             return Err(ContentError::UploadedImages);
         }
-        let names = file.column_names();
-        let has_predictions = columns::has_predictions(|name| names.contains(&name.into()));
+        let has_predictions = columns::has_predictions(&file.column_names());
         let label = file.find(LABEL_COLUMN).ok().flatten();
         let label = label.filter(|label| label.kind.is_printable() && !has_predictions);
         let kept = selection.kept.iter().map(|column| file.find(&column.name));

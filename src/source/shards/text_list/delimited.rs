@@ -59,7 +59,7 @@ impl Fields {
         let kept = selection.kept.iter().map(|kept| {
             position(&names, &kept.name)?.map_or_else(|| columns::find(&names, &kept.name), Ok)
         });
-        let has_predictions = columns::has_predictions(|name| names.contains(&name.into()));
+        let has_predictions = columns::has_predictions(&names);
         Ok(Fields {
             delimiter: Some(delimiter),
             column: Some(names[address].clone()),

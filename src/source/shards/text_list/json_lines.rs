@@ -46,6 +46,10 @@ impl<'a> Object<'a> {
         let mut path = name.split('.');
         column(name).or_else(|| column(path.next()?).and_then(|outer| path.try_fold(outer, field)))
     }
+
+    fn has_predictions(&self) -> bool {
+        columns::has_predictions(&Vec::from_iter(self.0.iter().map(|(key, _)| key)))
+    }
 }
 
 fn field<'a>(object: Json<'a>, name: &str) -> Option<Json<'a>> {
@@ -132,7 +136,7 @@ impl JsonColumns {
         let label = get(LABEL_COLUMN);
         let truth = match label.kind() {
             JsonKind::Null | JsonKind::Array | JsonKind::Object => None,
-            _ if columns::has_predictions(|name| object.get(name).is_some()) => None,
+            _ if object.has_predictions() => None,
             _ => label.text().ok().and_then(|text| truth(&text)),
         };
         let cells = Vec::from_iter(self.kept.iter().map(|column| get(&column.name)));

@@ -3,7 +3,7 @@
 use dlc_model::postprocess::classification::USUAL_TOP;
 use dlc_protocol::job::{BoxField, OutputSpec};
 use dlc_protocol::model::OutputKind;
-use dlc_source::{SavedTable, SavedTableError};
+use dlc_source::{SavedTable, SavedTableError, has_predictions};
 
 /// Returns the task of `table`, and the columns that an evaluation or a report needs.
 pub(super) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableError> {
@@ -45,12 +45,8 @@ fn of_columns(columns: &[&str]) -> OutputSpec {
     let error = columns.iter().position(|name| *name == "error").unwrap_or(columns.len());
     let (scalars, rest) = columns.split_at(error);
     let has_scalars = |names: [&str; 2]| names.iter().all(|name| scalars.contains(name));
-    // After any other column, `label` may be a true label that the user has joined to the table.
-    // No column precedes it if `file` is the index of a pandas frame, which pandas writes last.
-    let has_prediction = scalars.windows(3).any(|names| names == ["file", "label", "confidence"])
-        || scalars.starts_with(&["label", "confidence"]) && rest.contains(&"file");
     let kind = match rest {
-        _ if has_prediction => OutputKind::Classification,
+        _ if has_predictions(columns) => OutputKind::Classification,
         [_, "embedding", ..] => return OutputSpec::embedding(),
         _ if !has_scalars(["width", "height"]) => OutputKind::Raw,
         [_, "boxes", ..] => OutputKind::Detection,

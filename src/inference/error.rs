@@ -2,8 +2,6 @@
 
 use dlc_model::backend::{BackendError, Runtime};
 
-use crate::onnx::Delegate;
-
 /// The phrases by which ONNX Runtime, CUDA's libraries and WebGPU report a failed allocation. ONNX
 /// Runtime has no status code for that.
 const OUT_OF_MEMORY: [&str; 8] = [
@@ -47,17 +45,7 @@ pub(super) fn ort_error(error: ort::Error) -> BackendError {
     BackendError::RuntimeFailed(Runtime::OnnxRuntime, one_line(error.message()))
 }
 
-/// Returns the error of a session that ONNX Runtime has failed to create, with this `message`.
-pub(super) fn session_error(message: &str, delegate: Option<Delegate>) -> BackendError {
-    // On a GPU, only the runtime's own message tells whose memory is full.
-    let is_on_gpu = matches!(delegate, Some(Delegate::Gpu(_)));
-    if is_out_of_memory(message) && !is_on_gpu {
-        return BackendError::ModelOutOfMemory;
-    }
-    BackendError::Rejected(one_line(message))
-}
-
-fn is_out_of_memory(message: &str) -> bool {
+pub(super) fn is_out_of_memory(message: &str) -> bool {
     OUT_OF_MEMORY.iter().any(|words| message.contains(words))
 }
 
@@ -78,14 +66,5 @@ mod tests {
             assert!(line.len() < 2 * LINE_CHARS_MAX && !line.contains('\n'));
         }
         assert_eq!(one_line("bad shape\nException raised from f\nframe #0"), "bad shape");
-    }
-
-    #[test]
-    fn a_session_that_lacks_memory_does_not_blame_the_model() {
-        // ONNX Runtime 1.32 gives this message under `ulimit -v`.
-        let error = session_error("Failed to load model with error: std::bad_alloc", None);
-        assert_eq!(error, BackendError::ModelOutOfMemory);
-        let message = "No Op registered for Frobnicate with domain_version of 17";
-        assert_eq!(session_error(message, None), BackendError::Rejected(message.into()));
     }
 }

@@ -19,7 +19,7 @@ use ort::session::builder::SessionBuilder;
 use ort::session::{RunOptions, Session};
 use ort::value::{DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, ValueType};
 
-use crate::error::{ort_error, session_error};
+use crate::error::{is_out_of_memory, one_line, ort_error};
 use crate::gpu::Gpu;
 use crate::openvino;
 use crate::runner::Operators;
@@ -105,6 +105,16 @@ pub(super) fn start_detached(
         builder.commit_from_memory(graph)
     };
     start().map_err(|error: ort::Error| session_error(error.message(), delegate))
+}
+
+/// Returns the error of a session that ONNX Runtime has failed to create, with this `message`.
+fn session_error(message: &str, delegate: Option<Delegate>) -> BackendError {
+    // On a GPU, only the runtime's own message tells whose memory is full.
+    let is_on_gpu = matches!(delegate, Some(Delegate::Gpu(_)));
+    if is_out_of_memory(message) && !is_on_gpu {
+        return BackendError::ModelOutOfMemory;
+    }
+    BackendError::Rejected(one_line(message))
 }
 
 /// Tells `builder` that the graph's external weights are in `file`. The builder must be committed
@@ -294,4 +304,18 @@ fn convert<T: PrimitiveTensorElementType + Copy, U>(
     convert: impl Fn(T) -> U,
 ) -> ort::Result<Vec<U>> {
     Ok(output.try_extract_tensor::<T>()?.1.iter().copied().map(convert).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_that_lacks_memory_does_not_blame_the_model() {
+        // ONNX Runtime 1.32 gives this message under `ulimit -v`.
+        let error = session_error("Failed to load model with error: std::bad_alloc", None);
+        assert_eq!(error, BackendError::ModelOutOfMemory);
+        let message = "No Op registered for Frobnicate with domain_version of 17";
+        assert_eq!(session_error(message, None), BackendError::Rejected(message.into()));
+    }
 }

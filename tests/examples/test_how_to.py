@@ -307,7 +307,9 @@ def test_zero_shot(page):
     assert "35 of 40" in page.run()
 
 
-def test_the_concept_page_on_verification():
+def test_the_concept_page_on_verification(monkeypatch, tmp_path):
+    # dlc verifies a model only once, so an earlier run's cache would hide the page's output.
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     write_model("tiny.onnx", "embedding", numpy.eye(3), side=32)
     copy_photographs("digits")
     with Page("../concepts/verification") as page:

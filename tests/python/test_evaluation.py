@@ -194,6 +194,11 @@ def test_predictions_are_never_true_labels():
     # A kept column comes after `error`, and still has the true labels.
     kept = frame[["file", "error", "label", "confidence"]]
     assert dlc.evaluate(frame, kept, column="file")["correct"] == 12
+    # After any other column, `label` is one that the user has joined to the table.
+    for dataset in [frame, with_images]:
+        joined = dataset.assign(score=1)[["file", "score", "label", "confidence", "error"]]
+        table = dlc.infer("colors.onnx", joined, column="file")
+        assert dlc.evaluate(table, joined, column="file")["correct"] == 12
     # A user who has corrected the labels says so by deleting the confidences.
     assert dlc.evaluate(frame, frame.drop(columns="confidence"), column="file")["correct"] == 12
 

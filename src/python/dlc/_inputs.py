@@ -27,7 +27,7 @@ from ._batches import Batch, to_batch
 from ._cells import Cell, Unusable, from_arrow, locate
 from ._companions import append_columns, append_index, index_of
 from ._errors import InvalidInputError
-from ._labels import RESULT_COLUMNS, class_metadata, write_labels
+from ._labels import class_metadata, has_predictions, write_labels
 from ._options import Options, as_list, check_names
 from ._shards import to_glob
 from ._tables import check_columns, check_image_type, find_column, find_images_in_memory, is_text
@@ -197,7 +197,7 @@ def _write_list(table: pa.Table, keep: list[str], scratch: Path) -> Path:
             columns[name] = _expand_home(_without_invalid_text(values.cast(pa.large_string())))
         elif name in (*keep, "label"):
             columns[name] = values
-        elif name in RESULT_COLUMNS:
+        elif name in ("confidence", "error") and has_predictions(table.column_names):
             # Only its name matters, by which `dlc` tells predictions from true labels.
             columns[name] = pa.nulls(len(values), pa.float32())
     file = scratch / "list.parquet"

@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 _HUB_KEY = b"huggingface"
-# The order of these columns tells predictions from true labels.
-RESULT_COLUMNS = ("file", "label", "confidence", "error")
 
 
 def class_metadata(schema: pa.Schema) -> dict[bytes, bytes] | None:
@@ -30,7 +28,7 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
     """Writes `labels.csv` into `directory`, if `table` has true labels."""
     import pyarrow as pa
 
-    if table.column_names.count("label") != 1 or _has_predictions(table.column_names):
+    if table.column_names.count("label") != 1 or has_predictions(table.column_names):
         return
     kind = table.schema.field("label").type
     # A column of masks or of boxes may be large, and holds no classes.
@@ -44,11 +42,19 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
             writer.writerow([file_of_row(row), _to_text(label, names)])
 
 
-def _has_predictions(columns: list[str]) -> bool:
-    """Returns whether `columns` are in the order of a classifier's table of results. If `file` is
-    the index of a frame, then it comes last."""
-    order = tuple(name for name in columns if name in RESULT_COLUMNS)
-    return order in (RESULT_COLUMNS, ("label", "confidence", "error", "file"))
+def has_predictions(columns: list[str]) -> bool:
+    """Returns whether `columns` are in the order of a classifier's table of results.
+
+    This is the rule of `has_predictions` in src/source/shards/columns.rs, which cannot see the
+    columns of a table in memory.
+    """
+    if "error" not in columns:
+        return False
+    error = columns.index("error")
+    before = columns[:error]
+    if "file" in columns[error:]:
+        return before[:2] == ["label", "confidence"]
+    return ("file", "label", "confidence") in zip(before, before[1:], before[2:])
 
 
 def _class_names(schema: pa.Schema) -> list[str]:

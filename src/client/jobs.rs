@@ -18,7 +18,7 @@ use dlc_model::postprocess::{self, OutputRequest, embedding};
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec, SinkSpec, SourceSpec};
 use dlc_protocol::model::{ModelOrigin, OutputKind};
-use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
+use dlc_protocol::parts::{PartsSpec, RunId};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
 pub use dlc_source::ClientView;
@@ -230,13 +230,12 @@ fn digest_of_labels(labels: &[String]) -> Digest {
     Digest::of(&dlc_protocol::encode(&texts))
 }
 
-/// Returns the output settings of a job with `--out DIR/`, with a random id for this run. The
-/// cluster writes the parts to `root`, which must be normalized.
-pub fn parts_sink(root: String, is_appending: bool, allowed_changes: Vec<TableChange>) -> SinkSpec {
+/// Returns the output settings of a job with `--out DIR/`, which are `parts` with a random id for
+/// this run. The root of `parts` must be normalized.
+pub fn parts_sink(parts: PartsSpec) -> SinkSpec {
     // The kernel's generator does not fail once the machine has booted.
     let run = RunId(getrandom::u64().expect("the kernel provides random bytes"));
-    let parts = PartsSpec { root, run, is_appending, allowed_changes, ..PartsSpec::default() };
-    SinkSpec::Parts(parts.into())
+    SinkSpec::Parts(PartsSpec { run, ..parts }.into())
 }
 
 /// Submits a job.

@@ -309,7 +309,9 @@ fn describe(summary @ JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "out": info.parts.as_ref().map(|(parts, _)| &parts.root),
         "unchanged": progress.map_or(0, |progress| progress.unchanged),
         "stale": info.run().map_or(0, |run| run.stale.total()),
+        "vanished": info.run().map_or(0, |run| run.vanished),
         "removed": info.run().map_or(0, |run| run.removed),
+        "prune_refusal": info.run().and_then(|run| run.prune_refusal.as_ref()),
     })
 }
 

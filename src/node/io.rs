@@ -218,7 +218,7 @@ impl JobFileUpload {
         Ok(match &self.file.content {
             JobFileContent::Page { files, .. } => files.to_stored(),
             JobFileContent::Part(rows) => encode_part(encoder, &self.format, rows)?,
-            JobFileContent::Deferred(rows) => rows.to_stored(),
+            JobFileContent::Settled(rows) => rows.to_stored(),
             JobFileContent::Summary(summary) => {
                 ResultSummary { labels, ..(**summary).clone() }.to_stored()
             }

@@ -129,15 +129,15 @@ pub enum Failpoint {
     /// An input that cannot be read gets an error row in place of its result. This violates the
     /// guarantee P20 (one table).
     UnreadReplacesResult,
-    /// The results below a path that cannot be listed are removed. This violates the guarantee P20
-    /// (one table).
+    /// `--prune` removes results although a path could not be listed. This violates the guarantee
+    /// P20 (one table).
     UnreadPathIgnored,
-    /// The result of a vanished input is removed from the table without being saved in `_removed/`.
-    /// This violates the guarantee P20 (one table).
-    RemovedWithoutCopy,
-    /// A table loses most of its results although the user has not allowed that. This violates the
-    /// guarantee P20 (one table).
-    TableShrinksUnasked,
+    /// The results of vanished inputs are removed without `--prune`. This violates the guarantee
+    /// P20 (one table).
+    PrunedUnasked,
+    /// A run with `--append` replaces the result of a changed input. This violates the guarantee
+    /// P20 (one table).
+    AppendReplacesResult,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.
     ChainNotRepaired,

@@ -43,9 +43,9 @@ pub enum Outcome {
     /// The worker was not ready for the input, or is still reading it. The coordinator assigns the
     /// input again later, and does not count this as a failure.
     Postponed(String),
-    /// No task was needed, because the table keeps its earlier results for this path. The row tells
-    /// the writer of a new true label or new kept values, or of a directory that is now empty.
-    Retained,
+    /// Only an unfinished job of release 0.4 may have stored this variant, for an input whose true
+    /// label had changed. It counts as `Unavailable`.
+    Retired,
     /// The worker could not read the input, and knows that no retry would help. The coordinator
     /// treats this like `Unavailable` after the last retry, so the variant is never stored.
     Unreadable(String),
@@ -67,11 +67,11 @@ impl Outcome {
             | Outcome::Undecodable(reason)
             | Outcome::Postponed(reason)
             | Outcome::Unreadable(reason) => Err(reason),
-            Outcome::Retained => Err("the table has its earlier result"),
+            Outcome::Retired => Err("dlc was upgraded during the job: run the command again"),
         }
     }
 
-    /// Returns `true` for every variant except `Row`, including `Postponed` and `Retained`.
+    /// Returns `true` for every variant except `Row`, including `Postponed`.
     pub fn is_error(&self) -> bool {
         self.row().is_err()
     }

@@ -58,13 +58,16 @@ pub struct PartsSpec {
     pub model: ModelIdentity,
     /// The length of the embeddings, if the rows have embeddings and the model declares the length.
     pub embedding_length: Option<u32>,
-    /// Whether the rows of vanished inputs stay, in this run and all later ones.
+    /// Whether this run and all later runs only add results, and never replace or remove any.
     pub is_appending: bool,
     /// What may differ from the earlier runs.
     pub allowed_changes: Vec<TableChange>,
     /// What the client has seen at the destination, if anything.
     #[serde(deserialize_with = "since::<4, _, _>")]
     pub landmark: Option<Landmark>,
+    /// Whether this run removes the results of vanished inputs.
+    #[serde(deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    pub is_pruning: bool,
 }
 
 /// A value of `--allow-change`.
@@ -76,8 +79,15 @@ pub enum TableChange {
     Model,
     /// The job may read another dataset than the earlier runs of the table did.
     Dataset,
-    /// The job may reduce the number of results in the table by more than a tenth.
+    /// Only the stored jobs of release 0.4 have this value, which has no effect any more.
+    #[schemars(skip)]
     Size,
+}
+
+impl TableChange {
+    /// The answer to a request for [`TableChange::Size`].
+    pub const SIZE_IS_GONE: &str =
+        "a table no longer has a limit on its size: use --prune to remove results";
 }
 
 impl FromStr for TableChange {
@@ -87,8 +97,8 @@ impl FromStr for TableChange {
         match name {
             "model" => Ok(TableChange::Model),
             "dataset" => Ok(TableChange::Dataset),
-            "size" => Ok(TableChange::Size),
-            _ => Err("use model, dataset or size"),
+            "size" => Err(TableChange::SIZE_IS_GONE),
+            _ => Err("use model or dataset"),
         }
     }
 }
@@ -177,54 +187,50 @@ pub struct RunSummary {
     /// The number of inputs whose earlier row is up to date. That row may be an error, if the
     /// image cannot be decoded.
     pub unchanged: u64,
-    /// The number of results that the run has moved to `_removed/`.
+    /// The number of results that `--prune` has removed.
     pub removed: u64,
     /// The error rows of the run's inputs, whether they are new or unchanged.
     pub errors: Tally,
-    /// The earlier results that stay in the table although the run could not confirm that their
-    /// inputs still exist unchanged.
+    /// The results that stay because the run could not read their inputs, or may not replace them.
     pub stale: Tally,
-    /// The number of results of vanished inputs that stay only because the table would shrink too
-    /// much. `stale` includes them, beside the results whose inputs could not be examined or read.
+    /// The number of results that stay although the dataset no longer has their inputs.
     #[serde(default)]
-    pub protected: u64,
-    /// Whether the table keeps the rows of inputs that are no longer in the dataset (`--append`).
-    /// If so, `removed` counts only results that newer rows have replaced.
-    #[serde(default)]
+    pub vanished: u64,
+    /// Whether the table has `--append`, so that it is meant to have results of vanished inputs.
     pub is_appending: bool,
-    /// The number of damaged parts that the run has replaced, and has moved to `_damaged/`.
-    #[serde(default, deserialize_with = "crate::encoding::stored::since::<4, _, _>")]
-    pub damaged_parts: u64,
+    /// The number of parts that the manifest had listed, and that were missing.
+    #[serde(default)]
+    pub missing_part_count: u64,
+    /// The first [`NAMES_MAX`](RunSummary::NAMES_MAX) of the missing parts.
+    #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    pub missing_parts: Vec<String>,
+    /// The first [`NAMES_MAX`](RunSummary::NAMES_MAX) files or shards that were not computed for the
+    /// reason [`CHANGED_INPUT`]. `stale` counts their results.
+    #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    pub changed: Vec<String>,
+    /// Why `--prune` has removed nothing, as a phrase that can follow "because".
+    #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    pub prune_refusal: Option<String>,
 }
 
+/// Why a run with `--append` does not compute a file or a shard that has results.
+pub const CHANGED_INPUT: &str = "its file has changed, and --append never replaces a result";
+
 impl RunSummary {
-    /// Returns the number of rows that belong to the run's dataset. A table has further rows only
-    /// with `--append`.
+    /// The maximum length of each list of names.
+    pub const NAMES_MAX: usize = 10;
+
+    /// Returns the number of rows that belong to the run's dataset.
     pub fn current_rows(&self) -> u64 {
         self.computed + self.unchanged + self.stale.total()
     }
 }
 
 impl PartsSummary {
-    /// Returns an error message if a completed run counts as failed, because its dataset is empty,
-    /// or because the table's only results are from earlier runs and their inputs are now
-    /// unreadable.
+    /// Returns an error message if a completed run counts as failed, because its dataset is empty.
     pub fn failure(&self) -> Option<String> {
-        let run = self.run.as_ref()?;
-        let stale = run.stale.total();
-        // If results stay only because the table would shrink too much, the dataset is readable,
-        // and the user may want it to be this small.
-        if stale > 0 && stale + self.errors == self.rows && run.protected == 0 {
-            let reason = "all results of the table are stale, because none of their inputs could be \
-                          read. No result is lost: restore the dataset, and run the command again";
-            return Some(reason.into());
-        }
-        if run.current_rows() == 0 {
-            return Some(
-                "the dataset has no images: check the path, and any mount below it".into(),
-            );
-        }
-        None
+        let is_empty = self.run.as_ref()?.current_rows() == 0;
+        is_empty.then(|| "the dataset has no images: check the path, and any mount below it".into())
     }
 }
 
@@ -269,10 +275,10 @@ pub struct PartsProgress {
 }
 
 impl PartsProgress {
-    /// Returns the number of rows that `--append` has kept although their inputs have vanished, or
-    /// `None` unless the run has completed.
+    /// Returns the number of results whose inputs have vanished, or `None` unless the run has
+    /// completed.
     pub fn vanished(&self) -> Option<u64> {
-        Some(self.table.as_ref()?.rows.saturating_sub(self.run()?.current_rows()))
+        Some(self.run()?.vanished)
     }
 
     /// Returns what the run has done, once it has completed.
@@ -404,20 +410,22 @@ pub struct Verdict {
 }
 
 /// How an input compares with its row from an earlier run. The model runs on the input unless it is
-/// `Unchanged` or `Retained`.
+/// `Unchanged` or `Conflicting`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InputState {
     /// The row is up to date, so the job leaves the input out.
     Unchanged,
-    /// The model's earlier result is still valid. It is copied into a new row with the input's
-    /// current name, true label and kept values.
-    Retained,
+    /// The input has a result, and has changed or cannot be examined. The table has `--append`, so
+    /// the result stays as stale.
+    Conflicting,
     /// The input has no earlier row.
     New,
     /// The earlier row is an error.
     Failed,
     /// The image or its shard has changed in size, modification time, ETag or digest.
     Changed,
+    /// The image is the same, but its row needs another true label, name or kept value.
+    Relabelled,
     /// The image may have changed, because its version (such as its size and modification time) is
     /// unknown, now or in the earlier run.
     Unknown,
@@ -428,10 +436,11 @@ pub enum InputState {
 
 impl InputState {
     /// Says why an input with an earlier row is computed again. Returns `None` if the input is new,
-    /// or its result is reused.
+    /// or its result stays.
     pub fn reason_to_repeat(self) -> Option<&'static str> {
         match self {
-            InputState::Unchanged | InputState::Retained | InputState::New => None,
+            InputState::Unchanged | InputState::Conflicting | InputState::New => None,
+            InputState::Relabelled => Some("its true label, its name or a kept value has changed"),
             InputState::Incomplete => Some("some of its members have no result"),
             InputState::Failed => Some("its row is an error"),
             InputState::Changed => Some("its file has changed in size, time, ETag or digest"),

@@ -74,8 +74,7 @@ impl RowSpan {
 /// Counts the error rows among `rows` by their causes.
 pub fn count_errors(rows: &[Row]) -> Tally {
     let mut errors = Tally::default();
-    // A retained row has no values yet, but is no error: the writer gives it its earlier result.
-    for row in rows.iter().filter(|row| row.outcome != Outcome::Retained) {
+    for row in rows.iter().filter(|row| !row.is_skipped_path()) {
         if let Err(cause) = row.outcome.row() {
             errors.add(cause, &row.file);
         }
@@ -102,6 +101,11 @@ pub struct Row {
 }
 
 impl Row {
+    /// Returns whether the row only tells the writer of a skipped path, and is thus no error.
+    fn is_skipped_path(&self) -> bool {
+        self.identity.is_some_and(|identity| identity.kind.is_skipped())
+    }
+
     /// Returns the size of the row's name, true label and values, in bytes.
     pub fn bytes(&self) -> usize {
         let kept = self.kept.as_ref().map_or(0, |values| values.0.len());
@@ -181,10 +185,9 @@ pub enum PartKind {
         /// header contains the digest of everything after the index.
         head_bytes: u64,
     },
-    /// An SDFS file with [`Row`]s for which no model has run, for example because the image is
-    /// unchanged or could not be read. The writer decides whether each input keeps its result from
-    /// an earlier run, or gets an error row.
-    Deferred,
+    /// An SDFS file with [`Row`]s for which no model has run, for example because the image could
+    /// not be read. The writer encodes them as a part.
+    Settled,
 }
 
 impl PartKind {

@@ -131,10 +131,6 @@ pub trait Environment: Sync {
     /// The file is damaged, or has other columns.
     fn decode(&self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause>;
 
-    /// Returns whether `footer`, without the length and the magic number that follow it, is the
-    /// well-formed footer of a Parquet file with this many `rows`.
-    fn is_footer(&self, footer: &[u8], rows: u64) -> bool;
-
     /// Runs all `tasks`, in any order or at the same time, and returns when all have ended.
     fn run_concurrently(&self, tasks: Vec<Task<'_>>);
 }

@@ -28,9 +28,9 @@ pub(crate) enum WriteError {
     )]
     UnknownVersion { found: u32, supported: u32 },
     #[error(
-        "release 0.1 has written it, and this release opens only the tables of 0.2 and later. \
-         Nothing was changed: run the same command once with release 0.2, which upgrades the table, \
-         or choose another directory for --out"
+        "release 0.3 or an earlier release has begun it, and this release continues only the tables \
+         that 0.4 or a later release has begun. Its rows are unchanged, and stay readable: continue \
+         it with release 0.4, or choose another directory for --out"
     )]
     Outdated,
     #[error(
@@ -88,11 +88,19 @@ pub(crate) enum WriteError {
     )]
     Damaged(PartName, DamagedPart),
     #[error(
-        "{0} is damaged, and may hold results that this run cannot compute again. The table is \
-         unchanged: restore the part from a backup. Or delete it, and the next run computes the \
-         rows of those inputs that it can still read"
+        "{0} cannot be read ({1}): make it readable, restore it from a backup, or delete it, and \
+         run the command again to compute its rows"
     )]
-    Irreplaceable(PartName),
+    Unreadable(PartName, Cause),
+    /// The storage has failed to read this part. The [`Session`](crate::writer::session::Session)
+    /// decides whether that is an outage, or the part is [`WriteError::Unreadable`].
+    #[error("{0} cannot be read: {1}")]
+    ReadFailed(PartName, StorageError),
+    #[error(
+        "it has --append, which never removes a result: omit --prune, or choose another directory \
+         for --out"
+    )]
+    PruneAppending,
     #[error(
         "some of its parts were deleted or changed while the job ran: run the command again to \
          compute their rows"
@@ -146,7 +154,8 @@ impl WriteError {
             | WriteError::Busy(_)
             | WriteError::TakenOver
             | WriteError::Damaged(..)
-            | WriteError::Irreplaceable(_)
+            | WriteError::Unreadable(..)
+            | WriteError::PruneAppending
             | WriteError::PartsChanged
             | WriteError::Encode(_)
             | WriteError::Decode(..) => WriterActivity::Refused(reason),

@@ -10,31 +10,39 @@
 //! | `part-EPOCH-NUMBER-TAG_EPOCH_COUNT.parquet` | a part that was rewritten, because a file never changes | `destination` |
 //! | `_staged-EPOCH-….tmp` | a worker's part, or the next content of another file | `staging`, `table_lease` |
 //! | `_lease-EPOCH.json` | who writes, or has written last | `table_lease` |
-//! | `_notes-EPOCH-NUMBER.tmp` | the inputs of a running job that keep an earlier result | `deferred` |
-//! | `_removed/part-….parquet` | the results of vanished inputs, or with `--append` the replaced results | `pruning` |
-//! | `_damaged/part-….parquet` | a damaged part whose rows were computed again | `damage` |
 //! | `_manifest.json` | the model, the options and the counts; written last | `manifest` |
 //! | `.dlc-marker-RUN-ID` | nothing; it exists only while a writer is being chosen | `inspection` |
 //!
 //! `EPOCH` is the epoch of a table lease, and `TAG` is a hash of the settings of the table's first
 //! run.
 //!
-//! # One table (guarantee P20 in `bin/docs/reference/guarantees.md`)
+//! # No result is lost (guarantee P20 in `bin/docs/reference/guarantees.md`)
 //!
-//! A completed run leaves the table that a first run would write, with two exceptions. A failure to
-//! read never replaces a result, and a table loses more than a tenth of its results only if the
-//! user allows it (`shrinking`). A newer row replaces an older row with the same serial. Deferred
-//! rows wait outside the table until the run completes.
+//! A run adds and updates rows, never replaces a result because of a failure to read, and removes
+//! results only with `--prune`.
 //!
 //! 1. `admission` compares the `settings`, and acquires the `table_lease`. No earlier writer can add
 //!    anything after that.
-//! 2. `opening` reads the indexes, and looks for `damage`. Each listed input then claims the serial
+//! 2. `opening` checks the parts, and reads their indexes. Each listed input then claims the serial
 //!    of its `earlier` row, and the job's log keeps these claims.
 //! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). The
-//!    writer only adds parts and `deferred` rows, so a failure leaves too many rows, never too few.
-//! 4. `closing` removes the replaced rows (`pruning`). If the job has completed, it also applies
-//!    the deferred rows, decides which `unclaimed` rows stay (`reconciling`), and joins small parts
-//!    (`merging`).
+//!    writer only adds parts, so a failure leaves too many rows, never too few.
+//! 4. `closing` finds the rows that newer rows replace (`replacement`). If the job has completed, it
+//!    decides about the unclaimed rows (`survey`). It then removes the surplus (`removal`), and
+//!    joins small parts (`merging`).
+//!
+//! # What we omit on purpose
+//!
+//! - **Repair.** A damaged part stops the run, until the user restores or deletes it.
+//! - **Checksums of pages.** A run checks only the size, the index and the footer of a part. A
+//!   changed data page is noticed when dlc decodes the part, and other readers do not notice it.
+//! - **Backups, and a limit on shrinking.** What `--prune` removes is gone. It cannot tell a missing
+//!   mount from a deletion if the mount point is not empty.
+//! - **Copying a result into a new row.** A changed true label or kept value costs an inference, and
+//!   the row of a URL keeps its first signature.
+//! - **Writing a part under its final name.** The fence needs a rename, which is a copy in a
+//!   bucket. A bucket with versioning thus stores each part twice, until a lifecycle rule deletes
+//!   the old versions.
 //!
 //! # Driving a writer
 //!

@@ -1,10 +1,9 @@
-//! The scans with which a writer repairs its table, makes it match the dataset, and keeps it
-//! compact.
+//! The scans with which a writer decides which rows leave its table, removes them, and keeps the
+//! table compact.
 
-pub(crate) mod damage;
 pub(crate) mod merging;
-pub(crate) mod pruning;
-pub(crate) mod reconciling;
+pub(crate) mod removal;
+pub(crate) mod replacement;
 pub(crate) mod revisions;
-pub(crate) mod shrinking;
-pub(crate) mod unclaimed;
+pub(crate) mod survey;
+pub(crate) mod unread_paths;

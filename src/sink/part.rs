@@ -29,10 +29,9 @@ use dlc_protocol::encoding::stored::decode_untrusted;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelRecord;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{DestinationFile, PartFile, SourceColumns};
+use dlc_protocol::parts::SourceColumns;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::held::PartFormat;
-use dlc_protocol::source::listing::ByteRange;
 use dlc_protocol::types::Digest;
 use dlc_protocol::{decode, encode};
 use serde::de::DeserializeOwned;
@@ -43,7 +42,7 @@ pub use self::index::PartIndex;
 use self::index::{IndexStart, Lengths};
 use self::part_reader::PartReader;
 pub use self::stored_index::StoredIndex;
-use crate::environment::{Cause, Encoder, Storage, StorageError, TableLayout};
+use crate::environment::{Cause, Encoder, StorageError, TableLayout};
 
 /// The maximum size of a part, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
@@ -51,16 +50,12 @@ pub const PART_BYTES_MAX: u64 = 512 << 20;
 const INDEX_BYTES_MAX: usize = 128 << 20;
 /// The maximum size of an [`IndexStart`], whose column types take several times that in memory.
 const INDEX_START_BYTES_MAX: usize = 4 << 20;
-const MAGIC: [u8; 8] = *b"dlcpart4";
+const MAGIC: [u8; 8] = *b"dlcpart5";
 /// dlc's own magic number for a part in SDFS, which has a [`StoredIndex`].
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
-/// dlc's own magic number for a part of release 0.3, which records no model.
-const MAGIC_OF_0_3: [u8; 8] = *b"dlcpart3";
-/// dlc's own magic number for a part of release 0.2. Such a file stays as it is until its rows
+/// dlc's own magic number for a part of release 0.4. Such a file stays as it is until its rows
 /// change.
-const MAGIC_OF_0_2: [u8; 8] = *b"dlcpart2";
-/// dlc's own magic number for a part of release 0.1, which this release refuses.
-const OUTDATED_MAGIC: [u8; 8] = *b"dlcpart1";
+const MAGIC_OF_0_4: [u8; 8] = *b"dlcpart4";
 /// The offset of the header, which follows Parquet's `PAR1`.
 const HEADER_START: usize = 4;
 /// The offset of the index, which follows the 88 bytes of the encoded header.
@@ -70,7 +65,7 @@ const INDEX_START: usize = HEADER_START + 88;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DamagedPart {
     /// The file does not begin with the header that dlc gives its parts.
-    #[error("it has no index, as if another program or version had rewritten it")]
+    #[error("it has no index, as if it had been truncated, or rewritten by another program")]
     NoIndex,
     /// The file's size or content does not match its header.
     #[error("it was truncated or changed")]
@@ -91,7 +86,7 @@ impl Header {
     fn of_start(start: &[u8]) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if ![MAGIC, STORED_MAGIC, MAGIC_OF_0_3, MAGIC_OF_0_2].contains(&header.magic) {
+        if ![MAGIC, STORED_MAGIC, MAGIC_OF_0_4].contains(&header.magic) {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
@@ -142,8 +137,14 @@ impl Header {
         }
         decode_untrusted::<IndexStart, INDEX_START_BYTES_MAX>(self.version(), bytes)
             .or(Err(DamagedPart::Changed))?;
-        let index: PartIndex = self.decode_index(bytes)?;
-        if index.is_plausible() { Ok(index) } else { Err(DamagedPart::Changed) }
+        let mut index: PartIndex = self.decode_index(bytes)?;
+        if !index.is_plausible() {
+            return Err(DamagedPart::Changed);
+        }
+        if self.magic == MAGIC_OF_0_4 {
+            index.revise_urls();
+        }
+        Ok(index)
     }
 }
 
@@ -253,16 +254,10 @@ pub(crate) fn announced_index_bytes(start: &[u8]) -> u64 {
     Header::of_start(start).map_or(0, |header| header.index_bytes)
 }
 
-/// Returns whether `part` has the size that its header announces.
-pub(crate) fn has_announced_size(part: &PartReader) -> bool {
-    Header::parse(part.start(), part.file_bytes()).is_ok()
-}
-
-/// Returns whether release 0.1 has written `part`.
-pub(crate) fn is_outdated(storage: &dyn Storage, part: PartFile) -> Result<bool, StorageError> {
-    let range = ByteRange { offset: 0, length: INDEX_START as u64 };
-    let start = storage.read(DestinationFile::Part(part.name), range)?;
-    Ok(start.get(HEADER_START..).is_some_and(|header| header.starts_with(&OUTDATED_MAGIC)))
+/// Returns whether a release before 0.4 has written the part that begins with `start`.
+pub(crate) fn is_outdated(start: &[u8]) -> bool {
+    let magic = start.get(HEADER_START..).and_then(|header| header.strip_prefix(b"dlcpart"));
+    matches!(magic, Some([b'1'..=b'3', ..]))
 }
 
 impl PartIndex {
@@ -291,12 +286,9 @@ impl PartIndex {
         let mut truths = self.truths.into_iter();
         let places = self.spans.iter().flat_map(|span| (0..span.rows).map(move |at| (span, at)));
         for (row, (span, offset)) in rows.iter_mut().zip(places) {
-            // Only the index records that an error is a decoding failure. Restore that, in case the
-            // row is written again.
-            if span.is_undecodable()
-                && let Outcome::Error(reason) = &mut row.outcome
-            {
-                row.outcome = Outcome::Undecodable(std::mem::take(reason));
+            // Only the index records the kind of an error.
+            if let Outcome::Error(reason) = &mut row.outcome {
+                row.outcome = span.error(std::mem::take(reason));
             }
             row.identity = Some(span.identity(offset));
             row.truth = truths.next().flatten();
@@ -304,9 +296,9 @@ impl PartIndex {
         Ok(rows)
     }
 
-    /// Reads only the index of `part`, which succeeds even if the rest of the file is damaged.
+    /// Reads only the index of `part`, and checks the size of the file.
     pub(crate) fn read(part: &PartReader) -> Result<Result<PartIndex, DamagedPart>, StorageError> {
-        let header = match Header::of_start(part.start()) {
+        let header = match Header::parse(part.start(), part.file_bytes()) {
             Ok(header) => header,
             Err(damage) => return Ok(Err(damage)),
         };
@@ -351,22 +343,6 @@ mod tests {
             index_digest: Digest::of(&index).0,
         };
         [&b"PAR1"[..], &encode(&header), &index].concat()
-    }
-
-    #[test]
-    fn an_index_of_release_0_3_records_no_model() {
-        let mut index = encode(&PartIndex::default());
-        // The last two bytes are the fields that release 0.4 has added.
-        index.truncate(index.len() - 2);
-        let header = Header {
-            magic: MAGIC_OF_0_3,
-            file_bytes: FILE_BYTES,
-            rest_digest: [0; 32],
-            index_bytes: index.len() as u64,
-            index_digest: Digest::of(&index).0,
-        };
-        let head = [&b"PAR1"[..], &encode(&header), &index].concat();
-        assert_eq!(PartIndex::of_head(&head, FILE_BYTES).unwrap().model_record, None);
     }
 
     #[test]

@@ -5,7 +5,7 @@ pub(crate) mod roots;
 
 use dlc_protocol::job::SourceSpec;
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
-use dlc_protocol::source::selection::{Format, join_glob, literal_start, split_root};
+use dlc_protocol::source::selection::{Format, join_glob, split_root};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -28,10 +28,9 @@ pub(crate) struct Settings {
     tag: String,
     /// The dataset of the latest run.
     dataset: String,
-    /// The format in which the latest dataset was read. It is unknown until a run of this release
-    /// has completed.
+    /// The format in which the latest dataset was read. It is unknown until a run has completed.
     pub(crate) dataset_format: Option<Format>,
-    /// Whether any run has used `--append`, so that the rows of vanished inputs stay.
+    /// Whether any run has used `--append`, so that no result is replaced or removed.
     pub(crate) append: bool,
     /// Whether `--append` has added the rows of another dataset.
     pub(crate) has_several_datasets: bool,
@@ -40,11 +39,6 @@ pub(crate) struct Settings {
     roots: Vec<String>,
     /// The index of the latest run's root in `roots`.
     root_index: usize,
-    /// The baseline against which [`shrinking`](crate::maintenance::shrinking) measures how many
-    /// results (rows that are not errors) a run would lose. Each completed run sets it to the
-    /// table's number of results, unless that run was kept from shrinking the table. `None` in a
-    /// new table, and in a table of release 0.2.
-    pub(crate) baseline_results: Option<u64>,
 }
 
 impl Settings {
@@ -66,7 +60,6 @@ impl Settings {
             has_several_datasets: false,
             roots: vec![root],
             root_index: 0,
-            baseline_results: None,
         }
     }
 
@@ -82,26 +75,14 @@ impl Settings {
     /// Returns the settings with which a further run continues the table.
     pub(crate) fn continued(mut self, orders: &WriterOrders) -> Result<Settings, WriteError> {
         let WriterOrders { spec, parts, .. } = orders;
-        // `--append` is permanent. Otherwise one run without it would remove the collected rows.
+        // `--append` is permanent. Otherwise one run without it could replace collected results.
         self.append |= parts.is_appending;
+        if self.append && parts.is_pruning {
+            return Err(WriteError::PruneAppending);
+        }
         self.change_recipe(Recipe::new(spec, parts), parts)?;
 
         let (root, dataset) = normalize(orders);
-        // For an upload or an SDFS pattern, release 0.2 has recorded the whole dataset as the root.
-        if spec.source != SourceSpec::Share
-            && let Some(known) = self.roots.iter_mut().find(|known| **known == dataset)
-        {
-            known.clone_from(&root);
-        }
-        // Release 0.2 may also have recorded the previous run's dataset, including its glob, as the
-        // root. Reduce that root to its directory.
-        if let Some((directory, Some(glob))) = split_root(&self.dataset)
-            && literal_start(&glob) != glob
-            && let Some(known) = self.roots.get_mut(self.root_index)
-            && *known == self.dataset
-        {
-            *known = directory;
-        }
         // The entries of a list have absolute addresses, so its own directory does not matter.
         let has_root = !Format::of(&spec.dataset).is_text_list() && spec.uploaded.is_none();
         let earlier = std::mem::replace(&mut self.dataset, dataset.clone());
@@ -110,8 +91,8 @@ impl Settings {
             self.dataset_format = None;
         }
         if earlier != dataset && !replaces_dataset {
-            // A run removes the rows of inputs that its dataset lacks, so a mistyped path would
-            // remove all of the table's rows.
+            // With a mistyped path, the images of another directory would replace the results of
+            // their namesakes.
             if !self.append {
                 return Err(WriteError::OtherDataset(earlier, dataset));
             }

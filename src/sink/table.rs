@@ -1,6 +1,5 @@
 //! What a writer keeps in memory about the parts of its table.
 
-pub(crate) mod deferred;
 pub(crate) mod destination;
 pub(crate) mod earlier;
 pub(crate) mod index_reader;
@@ -22,12 +21,17 @@ pub(crate) struct Part {
     pub(crate) file: PartFile,
     pub(crate) index: PartIndex,
     pub(crate) serials: RangeSet<u64>,
+    /// The serials of the [unread rows](Span::is_unread).
+    pub(crate) unread_serials: RangeSet<u64>,
 }
 
 impl Part {
     pub(crate) fn new(file: PartFile, index: PartIndex) -> Part {
         let serials = range_set(index.spans.iter().map(Span::serials));
-        Part { file, serials, index: PartIndex { names: Vec::new(), truths: Vec::new(), ..index } }
+        let unread = index.spans.iter().filter(|span| span.is_unread);
+        let unread_serials = range_set(unread.map(Span::serials));
+        let index = PartIndex { names: Vec::new(), truths: Vec::new(), ..index };
+        Part { file, index, serials, unread_serials }
     }
 
     /// Returns whether some row belongs to an input, rather than to an invalid record or to an
@@ -80,9 +84,16 @@ pub(crate) fn result_serials<'a>(parts: impl Iterator<Item = &'a Part>) -> Range
     range_set(spans.filter(|span| !span.is_error).map(Span::serials))
 }
 
-/// Counts the rows in `parts` that are not errors.
-pub(crate) fn count_results<'a>(parts: impl Iterator<Item = &'a Part>) -> u64 {
-    parts.map(|part| part.index.rows().saturating_sub(part.index.errors.total())).sum()
+/// Returns the serials of `set` that are not in `others`. The time hardly depends on the size of
+/// `others`.
+pub(crate) fn without(set: &RangeSet<u64>, others: &RangeSet<u64>) -> RangeSet<u64> {
+    set.iter().flat_map(|range| others.gaps(range)).collect()
+}
+
+/// Returns the serials of `set` that are also in `others`. The time hardly depends on the size of
+/// `others`.
+pub(crate) fn within(set: &RangeSet<u64>, others: &RangeSet<u64>) -> RangeSet<u64> {
+    without(set, &without(set, others))
 }
 
 pub(crate) fn count(set: &RangeSet<u64>) -> u64 {
@@ -124,19 +135,6 @@ impl Table {
     /// Iterates over all parts, oldest first.
     pub(crate) fn parts(&self) -> impl DoubleEndedIterator<Item = &Part> + Clone {
         self.parts.values()
-    }
-
-    /// Iterates over the parts of the runs before the run with this `first_epoch`.
-    pub(crate) fn earlier(
-        &self,
-        first_epoch: u32,
-    ) -> impl DoubleEndedIterator<Item = &Part> + Clone {
-        self.parts().filter(move |part| part.file.name.epoch < first_epoch)
-    }
-
-    /// Iterates over the parts of the run with this `first_epoch`.
-    pub(crate) fn own(&self, first_epoch: u32) -> impl DoubleEndedIterator<Item = &Part> + Clone {
-        self.parts().filter(move |part| part.file.name.epoch >= first_epoch)
     }
 
     /// Returns whether the table has any version of the part `name`.

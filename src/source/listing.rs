@@ -175,15 +175,17 @@ impl Listing {
         let mut files = Vec::new();
         let mut bytes = 0;
         while let Some(Entry { path, kind }) = self.entries.next().transpose()? {
-            let is_skipped = matches!(kind, EntryKind::Skipped(_));
+            let mut failure_kind = IdentityKind::Unread;
             let file = match kind {
                 EntryKind::File(stamp) => Ok(FilePart::whole(path.clone(), stamp)),
                 EntryKind::Failed(error) => Err(error.to_string()),
                 EntryKind::Skipped(_) if is_labels_file(&path) => continue,
                 EntryKind::Skipped(skip) => {
                     skip.count(&path, &mut page.findings.skipped);
-                    if !skip.may_hide_inputs() || !self.source.selection.is_repeated() {
-                        continue;
+                    // Earlier runs may have computed rows below the path.
+                    match skip.identity_kind() {
+                        Some(kind) if self.source.selection.is_repeated() => failure_kind = kind,
+                        _ => continue,
                     }
                     Err(skip.to_string())
                 }
@@ -203,9 +205,7 @@ impl Listing {
                     }
                 }
                 file => {
-                    // A skipped path gets no error row. It may be a missing mount, so it is listed
-                    // to retain the rows that earlier runs have computed below it.
-                    let input = ListedFile { is_retained: is_skipped, ..self.input(&path, file) };
+                    let input = self.input(&path, file, failure_kind);
                     bytes += text_bytes(&input);
                     page.files.push(input);
                 }
@@ -225,12 +225,13 @@ impl Listing {
         Ok((page, files))
     }
 
-    fn input(&self, path: &RelativePath, file: Result<FilePart, String>) -> ListedFile {
+    /// Describes the entry at `path`. If `file` is an error, its identity has the `failure_kind`.
+    fn input(&self, path: &RelativePath, file: Result<FilePart, String>, failure_kind: IdentityKind) -> ListedFile {
         let key = path.to_string();
         let truth = self.labels.get(&key);
         let identity = self.source.selection.run.map(|_| match &file {
             Ok(file) => Identity::of_file(&path.0, &file.stamp, truth.as_deref()),
-            Err(_) => Identity::new(IdentityKind::Unread, &path.0),
+            Err(_) => Identity::new(failure_kind, &path.0),
         });
         ListedFile { truth, identity, ..ListedFile::new(key, file.map(Locator::Bytes)) }
     }

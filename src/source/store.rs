@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use dlc_protocol::parts::IdentityKind;
 use dlc_protocol::source::listing::{FilePart, FileStamp, RelativePath};
 use dlc_protocol::source::omissions::Skipped;
 
@@ -179,10 +180,14 @@ pub enum Skip {
 }
 
 impl Skip {
-    /// Returns whether inputs may be missing behind this skipped entry. For example, an empty
-    /// directory or a broken link may mean that a disk is not mounted.
-    pub(crate) fn may_hide_inputs(&self) -> bool {
-        matches!(self, Skip::EmptyDirectory | Skip::BrokenLink | Skip::Unusable(_))
+    /// Returns how a repeated run reports this entry to the writer, if inputs may be hidden behind
+    /// it. For example, an empty directory or a broken link may mean that a disk is not mounted.
+    pub(crate) fn identity_kind(&self) -> Option<IdentityKind> {
+        match self {
+            Skip::EmptyDirectory => Some(IdentityKind::EmptyDirectory),
+            Skip::BrokenLink | Skip::Unusable(_) => Some(IdentityKind::Unusable),
+            _ => None,
+        }
     }
 
     /// Counts the entry at `path` in `skipped`.

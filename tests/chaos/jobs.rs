@@ -10,7 +10,7 @@ use dlc_client::{jobs, registry};
 use dlc_model::postprocess::classification::prediction;
 use dlc_protocol::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{JobSpec, SinkSpec};
-use dlc_protocol::parts::TableChange;
+use dlc_protocol::parts::{PartsSpec, TableChange};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{FileName, JobId};

@@ -4,6 +4,7 @@ use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::model::OutputKind;
+use dlc_protocol::parts::RunSummary;
 use dlc_protocol::source::omissions::{Group, Omissions};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_util::signals::Interruptible;
@@ -172,10 +173,11 @@ pub(crate) fn describe(ended: &JobSummary) -> Value {
         json["computed"] = json!(run.map_or(stats.count, |run| run.computed));
         json["unchanged"] = json!(progress.unchanged);
         json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
-        json["protected"] = json!(run.map_or(0, |run| run.protected));
-        json["replaced"] = json!(run.filter(|run| run.is_appending).map_or(0, |run| run.removed));
         json["removed"] = json!(run.map_or(0, |run| run.removed));
         json["vanished"] = json!(progress.vanished());
+        json["prune_refusal"] = json!(run.and_then(|run| run.prune_refusal.as_ref()));
+        json["changed"] = json!(run.map_or(&[][..], |run| &run.changed));
+        json["missing_parts"] = json!(run.map_or(&[][..], |run| &run.missing_parts));
         json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
     }
     json
@@ -204,13 +206,13 @@ pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
     }
 }
 
-/// Returns the closing message for a completed job. Fails if the job has error rows, or if its
-/// table keeps earlier results whose inputs the job could not find or read (stale rows).
+/// Returns the closing message for a completed job. Fails if the job has error rows, or as
+/// [`check_table`] does.
 fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     let JobSummary { info, stats, .. } = ended;
     let JobStats { job, count: rows, errors, .. } = *stats;
     if let Some((parts, _)) = &info.parts {
-        check_stale(ended, &parts.root)?;
+        check_table(ended, &parts.root)?;
     }
     if errors > 0 {
         if let Some(limit) = stages::describe_limit(&ended.stages.total) {
@@ -236,8 +238,8 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     Ok(text)
 }
 
-/// Returns one line for each cause of error rows, outdated rows of earlier runs, or skipped paths,
-/// below a heading for each kind, and the notices about removed rows and warnings.
+/// Returns one line for each cause of error rows, stale results, skipped paths or warnings, below
+/// a heading for each kind.
 fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<String> {
     let job = info.job;
     let Omissions { errors, skipped } = omissions;
@@ -256,28 +258,14 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
             lines.push(format!("job {job} has kept {}:", counted(run.stale.total(), "stale row")));
             lines.extend(run.stale.groups().into_iter().map(|group| line(group, &group.cause)));
         }
-        if run.damaged_parts > 0 {
+        if run.missing_part_count > 0 {
             lines.push(format!(
-                "job {job} has moved {} to {}/_damaged/, and has computed the rows again",
-                counted(run.damaged_parts, "damaged part"),
+                "{} had lost {} of its manifest, so the inputs that the dataset still has were \
+                 computed again:",
                 parts.root,
+                counted(run.missing_part_count, "part"),
             ));
-        }
-        if run.removed > 0 && run.is_appending {
-            lines.push(format!(
-                "job {job} has moved {} to {}/_removed/, because the files at the same paths have \
-                 changed, and have new rows",
-                counted(run.removed, "earlier result"),
-                parts.root,
-            ));
-        } else if run.removed > 0 {
-            lines.push(format!(
-                "job {job} has moved {} to {}/_removed/, because the dataset no longer has {}. \
-                 With --append, such rows stay in the table",
-                counted(run.removed, "row"),
-                parts.root,
-                if run.removed == 1 { "its input" } else { "their inputs" }
-            ));
+            lines.extend(run.missing_parts.iter().map(|name| format!("  {name}")));
         }
     }
     if skipped.total() > 0 {
@@ -294,16 +282,23 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
     lines
 }
 
-/// Fails if a completed job has left outdated rows in its destination `out`: earlier results of
-/// inputs that it could not read, or that are gone but were too many to remove.
-pub(crate) fn check_stale(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
+/// Fails if a completed job could not bring its table `out` up to date.
+pub(crate) fn check_table(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
     let Some(run) = ended.info.run() else { return Ok(()) };
-    if run.protected > 0 {
-        return Err(JobError::ProtectedRows { out: out.into(), protected: run.protected }.into());
+    let out = out.to_string();
+    if let Some(reason) = run.prune_refusal.clone() {
+        return Err(JobError::PruneRefused { out, reason }.into());
+    }
+    if !run.changed.is_empty() {
+        let mut names = run.changed.join(", ");
+        if run.changed.len() == RunSummary::NAMES_MAX {
+            names += ", and perhaps others";
+        }
+        return Err(JobError::ChangedInputs { out, names }.into());
     }
     match run.stale.total() {
         0 => Ok(()),
-        stale => Err(JobError::StaleRows { out: out.into(), stale }.into()),
+        stale => Err(JobError::StaleRows { out, stale }.into()),
     }
 }
 
@@ -328,20 +323,23 @@ enum JobError {
     ErrorRows { job: JobId, errors: u64, rows: u64 },
     /// A job has written its table, and has kept earlier results for inputs that it could not read.
     #[error(
-        "{out} has {}, whose {} could not be read. Each keeps its earlier result. To clear \
-         them, make the inputs readable or remove them from the dataset, and run the same command \
-         again", counted(*.stale, "stale row"), if *.stale == 1 { "input" } else { "inputs" }
+        "{out} has {}, whose {} could not be read. Each keeps its earlier result. Make the \
+         inputs readable or remove them from the dataset, and run the same command again",
+        counted(*.stale, "stale row"), if *.stale == 1 { "input" } else { "inputs" }
     )]
     StaleRows { out: String, stale: u64 },
-    /// A job has kept the results of inputs that have left the dataset, because its table would
-    /// shrink too much.
+    /// A job with `--append` has not computed the files or shards with these `names`.
     #[error(
-        "{out} would lose more than a tenth of its results, so it keeps {} that the dataset no \
-         longer has. If that is a mistake, restore the dataset and run the same command again. If \
-         it is intended, add `--allow-change size`, which moves the results to _removed/",
-        counted(*.protected, "result")
+        "{out} has --append, so these files keep their earlier results although they have changed: \
+         {names}. To compute the new images, give them a new path"
     )]
-    ProtectedRows { out: String, protected: u64 },
+    ChangedInputs { out: String, names: String },
+    /// A job with `--prune` has not seen its whole dataset.
+    #[error(
+        "--prune has removed nothing from {out}, because {reason}. Repair or delete that, and run \
+         the same command again"
+    )]
+    PruneRefused { out: String, reason: String },
 }
 
 impl Failure for JobError {
@@ -352,9 +350,7 @@ impl Failure for JobError {
     fn exit_status(&self) -> u8 {
         match self {
             Self::Failed { .. } | Self::Cancelled { .. } => EXIT_FAILURE,
-            Self::ErrorRows { .. } | Self::StaleRows { .. } | Self::ProtectedRows { .. } => {
-                EXIT_BAD_ROWS
-            }
+            Self::ErrorRows { .. } | Self::StaleRows { .. } | Self::ChangedInputs { .. } | Self::PruneRefused { .. } => EXIT_BAD_ROWS,
         }
     }
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::Path;
 
 use dlc_protocol::client::JobSummary;
-use dlc_protocol::parts::{Landmark, PartsSpec};
+use dlc_protocol::parts::{Landmark, PartsSpec, RunSummary};
 use dlc_util::progress;
 use dlc_util::terminal::counted;
 use dlc_util::units::{format_bytes, format_number, format_seconds};
@@ -56,11 +56,12 @@ pub(crate) fn of_parts(
     let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
     let run = progress.run();
     let computed = run.map_or(stats.count, |run| run.computed);
+    let is_appending = run.is_some_and(|run| run.is_appending);
     let mut counts = vec![format!("{} computed", HumanCount(computed))];
     for (count, state) in [
         (Some(progress.unchanged), "unchanged"),
         (run.map(|run| run.stale.total()), "stale"),
-        (progress.vanished(), "kept by --append"),
+        (progress.vanished(), if is_appending { "kept by --append" } else { "vanished" }),
     ] {
         if let Some(count @ 1..) = count {
             counts.push(format!("{} {state}", HumanCount(count)));
@@ -74,7 +75,28 @@ pub(crate) fn of_parts(
     if let Some(table) = progress.table.as_ref().filter(|table| table.bytes > 0) {
         text += &format!(", {}", format_bytes(table.bytes));
     }
+    if let Some(line) = run.and_then(describe_pruning) {
+        text += &format!("\n{line}");
+    }
     text
+}
+
+/// Says what `--prune` has removed, or would remove.
+fn describe_pruning(run: &RunSummary) -> Option<String> {
+    if run.removed > 0 {
+        return Some(format!("--prune has removed {}", counted(run.removed, "result")));
+    }
+    // `--prune` is no remedy for a table with `--append`, nor for a run that has tried it.
+    if run.vanished == 0 || run.is_appending || run.prune_refusal.is_some() {
+        return None;
+    }
+    Some(match run.vanished {
+        1 => "The dataset no longer has the input of 1 result: --prune removes it".into(),
+        count => format!(
+            "The dataset no longer has the inputs of {} results: --prune removes them",
+            HumanCount(count)
+        ),
+    })
 }
 
 /// Returns a further line that says where the table of a completed job is, if the user may not see

@@ -14,7 +14,7 @@ use dlc_model::postprocess::{DETECTORS, OutputRequest, ROWS};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::{EXTRA_MODELS_MAX, JobSpec, SinkSpec};
 use dlc_protocol::model::precision::Precision;
-use dlc_protocol::parts::TableChange;
+use dlc_protocol::parts::{PartsSpec, TableChange};
 use dlc_protocol::text::positive;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
@@ -70,16 +70,23 @@ pub struct JobRequest {
     #[arg(skip)]
     #[schemars(length(max = PATH_BYTES_MAX))]
     pub out: Option<String>,
-    /// Keep the rows in DIR/ whose images are gone
+    /// Remove the results in DIR/ whose images are gone
     ///
-    /// Without --append, those rows move to DIR/_removed/. The table remembers this setting, and
-    /// you can then add further datasets to it.
+    /// This applies to one run. It removes nothing if a directory, a list or a shard cannot be
+    /// read, or if a directory that had results is empty.
     #[arg(long, help_heading = OUTPUT)]
     #[serde(default)]
-    append: bool,
-    /// Continue DIR/ with another `model`, `dataset` or `size`
+    prune: bool,
+    /// Only add results to DIR/, and never replace or remove any
     ///
-    /// `size` lets the table shrink by more than a tenth. The columns must stay the same.
+    /// The table remembers this setting, and you can then add further datasets to it. A changed
+    /// image keeps its result, and is not computed.
+    #[arg(long, conflicts_with = "prune", help_heading = OUTPUT)]
+    #[serde(default)]
+    append: bool,
+    /// Continue DIR/ with another `model` or `dataset`
+    ///
+    /// The columns must stay the same.
     #[arg(long, value_name = "CHANGE", value_delimiter = ',')]
     #[arg(help_heading = OUTPUT, hide_short_help = true)]
     #[serde(default)]
@@ -160,10 +167,16 @@ pub enum TableOptionError {
     NeedsTable(&'static str),
     /// `limit` was given with `out`, whose table must cover the whole dataset.
     #[error(
-        "--limit cannot be used with --out DIR/, whose table would lose the rows of all other \
-         inputs: try the job with --out NAME.parquet"
+        "--limit cannot be used with --out DIR/, whose table must cover the whole dataset: try \
+         the job with --out NAME.parquet"
     )]
     LimitedTable,
+    /// Both `append` and `prune` were given.
+    #[error("--append only adds results, so it cannot be used with --prune")]
+    AppendAndPrune,
+    /// `allow_change` has a value of release 0.4.
+    #[error("{}", TableChange::SIZE_IS_GONE)]
+    SizeChange,
 }
 
 impl JobRequest {
@@ -174,6 +187,11 @@ impl JobRequest {
     pub fn check_table_options(&self) -> Result<(), TableOptionError> {
         match self.out {
             Some(_) if self.limit.is_some() => Err(TableOptionError::LimitedTable),
+            Some(_) if self.append && self.prune => Err(TableOptionError::AppendAndPrune),
+            Some(_) if self.allow_change.contains(&TableChange::Size) => {
+                Err(TableOptionError::SizeChange)
+            }
+            None if self.prune => Err(TableOptionError::NeedsTable("--prune")),
             None if self.append => Err(TableOptionError::NeedsTable("--append")),
             None if !self.allow_change.is_empty() => {
                 Err(TableOptionError::NeedsTable("--allow-change"))
@@ -205,6 +223,7 @@ impl JobRequest {
             dataset,
             batch,
             out,
+            prune,
             append,
             allow_change,
             limit,
@@ -216,8 +235,18 @@ impl JobRequest {
         } = self;
         let RowOptions { output, also: _, precision, each_box: _ } = rows;
         let key = model.model.key().at(precision.unwrap_or_default());
+        let sink = match out {
+            None => SinkSpec::Sdfs,
+            Some(root) => parts_sink(PartsSpec {
+                root,
+                is_appending: append,
+                is_pruning: prune,
+                allowed_changes: allow_change,
+                ..PartsSpec::default()
+            }),
+        };
         let spec = JobSpec {
-            sink: out.map_or(SinkSpec::Sdfs, |root| parts_sink(root, append, allow_change)),
+            sink,
             batch_size: batch_size.or(batch).map(NonZero::get),
             weight: weight.map_or(1, NonZero::get),
             limit,

@@ -7,7 +7,6 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_sink::part::PART_BYTES_MAX;
 use dlc_sink::{Cause, Encoder, Environment, Storage, Task};
 use dlc_source::Writable;
-use dlc_table::Footer;
 use parking_lot::Mutex;
 
 use super::decoder;
@@ -45,11 +44,6 @@ impl Environment for NodeEnvironment {
 
     fn decode(&self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
         Ok(decoder::decode(output, file)?)
-    }
-
-    fn is_footer(&self, footer: &[u8], rows: u64) -> bool {
-        Footer::parse(footer)
-            .is_some_and(|parsed| parsed.rows == rows && parsed.bytes == footer.len())
     }
 
     fn run_concurrently(&self, tasks: Vec<Task<'_>>) {

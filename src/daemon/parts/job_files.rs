@@ -2,7 +2,7 @@
 //! back.
 //!
 //! These files hold pages, logged rows, and the job's summary. Rows are stored as a part, unless
-//! they are deferred.
+//! the writer of a table encodes them.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ impl JobFileThread {
     fn store(&mut self, upload: &JobFileUpload) -> NodeEvent {
         let JobFileUpload { file, placement, format, labels } = upload;
         let accuracy = match &file.content {
-            JobFileContent::Part(rows) | JobFileContent::Deferred(rows) => {
+            JobFileContent::Part(rows) | JobFileContent::Settled(rows) => {
                 self.uploader.accuracy(&format.output, labels.as_ref(), rows)
             }
             JobFileContent::Page { .. } | JobFileContent::Summary(_) => Accuracy::default(),
@@ -76,7 +76,7 @@ impl JobFileThread {
         let needs_labels = match &upload.file.content {
             JobFileContent::Summary(_) => true,
             JobFileContent::Part(_) => upload.format.table.is_some(),
-            JobFileContent::Page { .. } | JobFileContent::Deferred(_) => false,
+            JobFileContent::Page { .. } | JobFileContent::Settled(_) => false,
         };
         // A job that was cancelled because its model is lost must still be able to end.
         let ends_cancelled_job = match &upload.file.content {

@@ -294,10 +294,7 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
         return accuracy;
     }
     for row in rows {
-        // A `Retained` row has no prediction, because the table keeps the result of an earlier run.
-        if let Some(truth) = &row.truth
-            && row.outcome != Outcome::Retained
-        {
+        if let Some(truth) = &row.truth {
             let predicted = prediction(&row.outcome).ok().flatten();
             accuracy.labelled += 1;
             accuracy.correct += u64::from(predicted.is_some_and(|(label, _)| label == *truth));

@@ -12,7 +12,7 @@ use crate::types::Digest;
 ///
 /// | `kind` | `number` | `variant` |
 /// |---|---|---|
-/// | `File`, `Invalid`, `Unread`, `Missing` | the serial, or `NO_SERIAL` | the root's index |
+/// | `File`, and each [fault](IdentityKind::is_fault) | the serial, or `NO_SERIAL` | the root's index |
 /// | `Entry` | the serial, or `NO_SERIAL` | a hash of the kept values |
 /// | `Member`, `LastMember` | the position in the shard | the root's index |
 /// | `Shard` | 0, the position of its first member | the root's index |
@@ -30,7 +30,7 @@ pub struct Identity {
     /// kept values.
     pub revision: u64,
     /// For an image file or an entry of a list, a hash of only the file's version, such as its size
-    /// and modification time. While this hash is unchanged, the model need not run again.
+    /// and modification time.
     pub content: u64,
     /// The stored form of [`Identity::kept_hash`] for an entry of a list, and of
     /// [`Identity::root_index`] for all other kinds. It tells apart rows with the same key.
@@ -58,6 +58,12 @@ pub enum IdentityKind {
     /// An expansion of the dataset's pattern that matches no file, such as `7-*.tar` from
     /// `{0..9}-*.tar`. Earlier results whose paths start with its literal prefix stay in the table.
     Missing,
+    /// A skipped entry that may hide inputs, such as a broken link. It is like `Unread`, but never
+    /// keeps an error row.
+    Unusable,
+    /// A directory without entries, which may lack its mount. It matters only to `--prune`, and
+    /// never keeps an error row.
+    EmptyDirectory,
 }
 
 impl IdentityKind {
@@ -70,6 +76,12 @@ impl IdentityKind {
     /// Each run writes the error rows of such problems anew.
     pub fn is_fault(self) -> bool {
         matches!(self, IdentityKind::Invalid | IdentityKind::Unread | IdentityKind::Missing)
+            || self.is_skipped()
+    }
+
+    /// Returns whether this kind is a path that a first run would only count as skipped.
+    pub fn is_skipped(self) -> bool {
+        matches!(self, IdentityKind::Unusable | IdentityKind::EmptyDirectory)
     }
 }
 
@@ -124,6 +136,17 @@ impl Identity {
             return Identity { revision: Identity::UNKNOWN, content: Identity::UNKNOWN, ..self };
         };
         Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
+    }
+
+    /// Returns the `content` of a URL, whose image is assumed never to change.
+    pub fn content_of_url() -> u64 {
+        hash(&())
+    }
+
+    /// Sets the `revision` of a list's entry that is a URL. The text of the URL is left out, because
+    /// a new signature must not count as a change.
+    pub fn with_url_revision(self, truth: Option<&str>) -> Identity {
+        Identity { revision: hash(&(truth, self.kept_hash())), ..self }
     }
 
     /// Records which of the table's roots the input's path is relative to. An entry of a list has

@@ -100,24 +100,6 @@ pub enum DestinationFile {
         /// The id of the coordinator's request to write the file.
         id: BlobId,
     },
-    /// Deferred rows, which wait here until their run ends.
-    Deferred {
-        /// The run's first epoch.
-        epoch: u32,
-        /// The [`PartName::sequence`] with which the log has committed the rows.
-        sequence: u32,
-    },
-    /// A damaged part whose rows were computed again. It is in the subdirectory `_damaged/`.
-    Damaged(PartName),
-    /// Results that have left the table. They are in the subdirectory `_removed/`.
-    Removed {
-        /// The first epoch of the run that has removed the results.
-        epoch: u32,
-        /// The number of the file among the run's files in `_removed/`.
-        sequence: u32,
-        /// The run's id, which keeps the name unique even if someone has deleted the table leases.
-        run: RunId,
-    },
     /// An empty file by which machines find out whether they see the same directory. It is hidden,
     /// and is not a file of the table, so [`DestinationFile::parse`] does not know it.
     Marker {
@@ -133,10 +115,6 @@ impl DestinationFile {
     pub const TABLE_LEASE_PREFIX: &str = "_lease-";
     /// The name prefix of [`DestinationFile::Marker`].
     pub const MARKER_PREFIX: &str = ".dlc-marker-";
-    /// The subdirectory of [`DestinationFile::Removed`].
-    pub const REMOVED_DIRECTORY: &str = "_removed";
-    /// The subdirectory of [`DestinationFile::Damaged`].
-    pub const DAMAGED_DIRECTORY: &str = "_damaged";
 
     /// Parses a path below a destination. Returns `None` if dlc never writes a file with this name.
     pub fn parse(name: &str) -> Option<DestinationFile> {
@@ -147,9 +125,6 @@ impl DestinationFile {
             ["part", epoch, sequence, rest, "parquet"] => {
                 DestinationFile::Part(PartName::parse(epoch, sequence, rest)?)
             }
-            ["_damaged/part", epoch, sequence, rest, "parquet"] => {
-                DestinationFile::Damaged(PartName::parse(epoch, sequence, rest)?)
-            }
             ["_manifest", "json"] => DestinationFile::Manifest,
             ["_lease", epoch, "json"] => DestinationFile::TableLease(number(epoch)?),
             ["_staged", epoch, sequence, "tmp"] => {
@@ -158,14 +133,6 @@ impl DestinationFile {
             ["_staged", epoch, term, counter, "tmp"] => DestinationFile::StagedPart {
                 epoch: number(epoch)?,
                 id: BlobId { term: Term(term.parse().ok()?), counter: counter.parse().ok()? },
-            },
-            ["_notes", epoch, sequence, "tmp"] => {
-                DestinationFile::Deferred { epoch: number(epoch)?, sequence: number(sequence)? }
-            }
-            ["_removed/part", epoch, sequence, run, "parquet"] => DestinationFile::Removed {
-                epoch: number(epoch)?,
-                sequence: number(sequence)?,
-                run: RunId(u64::from_str_radix(run, 16).ok()?),
             },
             _ => return None,
         };
@@ -205,13 +172,6 @@ impl fmt::Display for DestinationFile {
             DestinationFile::StagedPart { epoch, id } => {
                 write!(f, "_staged-{epoch:05}-{}-{}.tmp", id.term.0, id.counter)
             }
-            DestinationFile::Deferred { epoch, sequence } => {
-                write!(f, "_notes-{epoch:05}-{sequence:05}.tmp")
-            }
-            DestinationFile::Damaged(name) => write!(f, "{}/{name}", Self::DAMAGED_DIRECTORY),
-            DestinationFile::Removed { epoch, sequence, run } => {
-                write!(f, "{}/part-{epoch:05}-{sequence:05}-{run}.parquet", Self::REMOVED_DIRECTORY)
-            }
             DestinationFile::Marker { run, id } => {
                 write!(f, "{}{:016x}", MarkerId::prefix(*run), id.0)
             }
@@ -237,11 +197,9 @@ mod tests {
     fn only_the_exact_names_are_ours() {
         let part = PartName { epoch: 123_456, sequence: 7, tag: SettingsTag(0xab), version: None };
         let rewritten = DestinationFile::Part(part.next_version(9).next_version(9));
-        let damaged = DestinationFile::Damaged(part.next_version(9));
         let staged = DestinationFile::Staged { epoch: 1, sequence: 2 };
-        let removed = DestinationFile::Removed { epoch: 1, sequence: 2, run: RunId(3) };
         let lease = DestinationFile::TableLease(3);
-        for file in [DestinationFile::Part(part), rewritten, damaged, lease, staged, removed] {
+        for file in [DestinationFile::Part(part), rewritten, lease, staged] {
             assert_eq!(DestinationFile::parse(&file.to_string()), Some(file));
         }
         for name in ["part-00000.parquet", "_lease-3.json", "_lease-4294967295.json", "../x"] {

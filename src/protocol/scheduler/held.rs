@@ -14,7 +14,7 @@
 //! rows leave the job's count, and are computed again.
 //!
 //! An input for which no model runs has no worker. The coordinator passes its row, which has no
-//! values, to the job's writer: see [`PartKind::Deferred`].
+//! values, to the job's writer: see [`PartKind::Settled`].
 
 use std::ops::Range;
 

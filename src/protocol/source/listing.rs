@@ -234,27 +234,27 @@ pub struct ListedFile {
     pub kept: Option<RowBytes>,
     /// The identity by which later runs recognize the input, if the job has `--out DIR/`.
     pub identity: Option<Identity>,
-    /// Whether the input keeps an earlier result, and needs no task. See [`Outcome::Retained`].
-    pub is_retained: bool,
+    /// A flag of release 0.4, which keeps the layout and the digests of its pages. Nothing reads it.
+    pub retired: bool,
 }
 
 impl ListedFile {
     /// Describes an input without a true label, kept values or an identity.
     pub fn new(key: String, locator: Result<Locator, String>) -> ListedFile {
-        ListedFile { key, truth: None, locator, kept: None, identity: None, is_retained: false }
+        ListedFile { key, truth: None, locator, kept: None, identity: None, retired: false }
     }
 
     /// Returns the identity of this input as a list entry that resolves to `address`. The image at
     /// a URL is assumed never to change. For a file or an S3 object, the caller must add its size
     /// and revision with [`Identity::stamped`].
     pub fn entry_identity(&self, address: &str) -> Identity {
-        Identity {
+        let entry = Identity {
             revision: hash(&(&self.key, &self.truth, &self.kept)),
-            // The image's version is not known here, so its hash is a constant.
-            content: hash(&()),
+            content: Identity::content_of_url(),
             variant: hash(&self.kept),
             ..Identity::new(IdentityKind::Entry, without_signature(address).as_bytes())
-        }
+        };
+        if is_url(address) { entry.with_url_revision(self.truth.as_deref()) } else { entry }
     }
 
     /// Returns the identity and name by which the input's earlier row is looked up, if the job has
@@ -273,9 +273,6 @@ impl ListedFile {
     /// Always returns `None` in a job without `--out DIR/`.
     pub fn settled_outcome(&self) -> Option<Outcome> {
         let kind = self.identity?.kind;
-        if self.is_retained {
-            return Some(Outcome::Retained);
-        }
         match &self.locator {
             Ok(_) => None,
             Err(reason) if kind == IdentityKind::Invalid => Some(Outcome::Error(reason.clone())),

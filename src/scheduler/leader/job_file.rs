@@ -37,9 +37,9 @@ pub enum JobFileContent {
     },
     /// A part with logged or settled rows. There is at least one row, and they are in input order.
     Part(Vec<Row>),
-    /// Settled rows that the writer must compare with the results of earlier runs
-    /// ([`PartKind::Deferred`]). There is at least one row, and they are in input order.
-    Deferred(Vec<Row>),
+    /// Settled rows that the writer of a table encodes as a part
+    /// ([`PartKind::Settled`]). There is at least one row, and they are in input order.
+    Settled(Vec<Row>),
     /// The job's summary, which is stored under the name `JOB.csv`. The thread that uploads it adds
     /// the model's class names.
     Summary(Box<ResultSummary>),
@@ -51,7 +51,7 @@ impl JobFile {
         match &self.content {
             JobFileContent::Page { number, .. } => page_name(self.job, *number),
             JobFileContent::Part(rows) => RowSpan::of(&input_ranges(rows)).part_name(self.job),
-            JobFileContent::Deferred(rows) => {
+            JobFileContent::Settled(rows) => {
                 RowSpan::of(&input_ranges(rows)).pending_name(self.job)
             }
             JobFileContent::Summary(_) => FileName::for_job_results(self.job),
@@ -71,7 +71,7 @@ impl JobFile {
                 return JobCommand::Completed { job, at, summary: Some(file) };
             }
             JobFileContent::Part(rows) => (rows, PartKind::Stored),
-            JobFileContent::Deferred(rows) => (rows, PartKind::Deferred),
+            JobFileContent::Settled(rows) => (rows, PartKind::Settled),
         };
         let inputs = input_ranges(rows);
         let errors = count_errors(rows);

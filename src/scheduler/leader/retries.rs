@@ -118,7 +118,7 @@ impl Retries {
             }
             Outcome::Unavailable(_) => self.blame.handle_failure(attempt, index),
             // The node was not ready or is still reading, which is no evidence against the input.
-            Outcome::Postponed(_) | Outcome::Retained | Outcome::Row(_) => {
+            Outcome::Postponed(_) | Outcome::Retired | Outcome::Row(_) => {
                 self.blame.handle_postponed(index);
                 false
             }

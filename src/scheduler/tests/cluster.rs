@@ -504,7 +504,7 @@ impl Cluster {
                 let first = self.job(file.job).total as u32;
                 self.pages.insert((file.job, first), (uploaded.blob.id, files.clone().into()));
             }
-            JobFileContent::Part(rows) | JobFileContent::Deferred(rows) => {
+            JobFileContent::Part(rows) | JobFileContent::Settled(rows) => {
                 self.record_stored(file.job, rows.clone())
             }
             JobFileContent::Summary(_) => {}

@@ -146,7 +146,7 @@ fn describe(message: &Message) -> String {
         Message::Store(file) => {
             let content = match &file.content {
                 JobFileContent::Page { number, .. } => format!("page {number}"),
-                JobFileContent::Part(rows) | JobFileContent::Deferred(rows) => {
+                JobFileContent::Part(rows) | JobFileContent::Settled(rows) => {
                     format!("rows {:?}", InputSet::from_iter(rows.iter().map(|row| row.index)))
                 }
                 JobFileContent::Summary(_) => "the summary".into(),

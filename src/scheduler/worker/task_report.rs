@@ -187,7 +187,7 @@ fn limit_logged_rows(outcomes: &mut Vec<(u32, Outcome)>) {
 /// a failure is final, so the node holds an error row for each failure.
 fn held_row(input: &Input, outcome: Outcome) -> Option<Row> {
     let outcome = match outcome {
-        Outcome::Postponed(_) | Outcome::Retained => return None,
+        Outcome::Postponed(_) | Outcome::Retired => return None,
         Outcome::Unavailable(reason) | Outcome::Unreadable(reason) => Outcome::Error(reason),
         // Reruns skip an undecodable input until it changes, which they cannot detect for a URL. A
         // plain error makes them try the URL again.

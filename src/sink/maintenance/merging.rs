@@ -1,7 +1,7 @@
 //! Merges small parts, so that a table does not gain a file with every run.
 //!
 //! The newest part of a group gets the rows of the whole group, and then the other parts are
-//! deleted. If the writer dies in between, the next writer prunes the older copies of the rows.
+//! deleted. If the writer dies in between, the next writer removes the older copies of the rows.
 //! A part records one model, so only the parts of the same model form a group.
 
 use std::collections::VecDeque;

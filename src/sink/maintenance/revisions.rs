@@ -24,6 +24,8 @@ struct Record {
     serial: u64,
     /// The position of the row's part in the table.
     part: usize,
+    /// Whether the row is an unread row, which replaces nothing.
+    is_unread: bool,
 }
 
 /// A shard that has rows of several revisions.
@@ -107,7 +109,7 @@ impl RevisionMatching {
             };
             let revision = span.first.revision;
             for (serial, &name) in span.serials().zip(names) {
-                shard.records.push(Record { name, revision, serial, part });
+                shard.records.push(Record { name, revision, serial, part, is_unread: span.is_unread });
             }
         }
     }
@@ -146,7 +148,8 @@ fn find_replaced(mut records: Vec<Record>) -> Vec<ReplacedRecords> {
                     serials_by_part.entry(record.part).or_default().push(record.serial);
                 }
             }
-            newer_revisions.extend(same_part.iter().map(|record| record.revision));
+            let read = same_part.iter().filter(|record| !record.is_unread);
+            newer_revisions.extend(read.map(|record| record.revision));
         }
     }
     let mut replaced = Vec::new();

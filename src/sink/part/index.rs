@@ -62,8 +62,11 @@ pub(crate) struct Span {
     pub(crate) is_error: bool,
     /// If the rows are [`Outcome::Undecodable`], the [`DECODER_VERSION`] that rejected their
     /// images.
-    #[serde(deserialize_with = "dlc_protocol::encoding::stored::since::<3, _, _>")]
     refused_by: Option<NonZero<u16>>,
+    /// Whether these are *unread rows*: error rows of inputs that could not be read. A failure to
+    /// read says nothing about an image, so such a row never replaces a result.
+    #[serde(deserialize_with = "dlc_protocol::encoding::stored::since::<5, _, _>")]
+    pub(crate) is_unread: bool,
 }
 
 impl Span {
@@ -72,18 +75,26 @@ impl Span {
             Outcome::Undecodable(_) => NonZero::new(DECODER_VERSION),
             _ => None,
         };
-        Span { first: identity_of(row), rows: 1, is_error: row.outcome.is_error(), refused_by }
+        let is_error = row.outcome.is_error();
+        let is_unread = matches!(row.outcome, Outcome::Unavailable(_) | Outcome::Retired);
+        Span { first: identity_of(row), rows: 1, is_error, refused_by, is_unread }
+    }
+
+    /// Returns the outcome of one of these error rows, whose column `error` has this `reason`.
+    pub(crate) fn error(&self, reason: String) -> Outcome {
+        if self.is_unread {
+            Outcome::Unavailable(reason)
+        } else if self.is_undecodable() {
+            Outcome::Undecodable(reason)
+        } else {
+            Outcome::Error(reason)
+        }
     }
 
     /// Returns whether the current decoder version has rejected these images, so that a retry would
     /// fail again.
     pub(crate) fn is_undecodable(&self) -> bool {
         self.refused_by == NonZero::new(DECODER_VERSION)
-    }
-
-    /// Returns the span that these rows would have if they were errors that the next run retries.
-    pub(crate) fn as_failed(&self) -> Span {
-        Span { is_error: true, refused_by: None, ..*self }
     }
 
     /// Returns whether the rows are results, or errors that a new attempt would only repeat.
@@ -117,6 +128,7 @@ impl Span {
             && self.identity(self.rows) == next.first
             && self.is_error == next.is_error
             && self.refused_by == next.refused_by
+            && self.is_unread == next.is_unread
     }
 }
 
@@ -140,12 +152,10 @@ pub struct PartIndex {
     /// The ground-truth label of each row. Empty if no row has such a label.
     #[serde(deserialize_with = "per_row")]
     pub(crate) truths: Vec<Option<String>>,
-    /// The model that has computed all rows, or `None` if it is unknown, as for the rows of release
-    /// 0.3. See [`TableLayout::model_record`](crate::TableLayout::model_record).
-    #[serde(deserialize_with = "dlc_protocol::encoding::stored::since::<4, _, _>")]
+    /// The model that has computed all rows, if it is known. See
+    /// [`TableLayout::model_record`](crate::TableLayout::model_record).
     pub(crate) model_record: Option<ModelRecord>,
-    /// The digest of the file's footer, or `None` in a part of release 0.3.
-    #[serde(deserialize_with = "dlc_protocol::encoding::stored::since::<4, _, _>")]
+    /// The digest of the file's footer, or `None` until the file is encoded.
     pub(crate) footer: Option<FooterDigest>,
 }
 
@@ -212,6 +222,19 @@ impl PartIndex {
 
     pub(crate) fn rows(&self) -> u64 {
         self.spans.iter().map(|span| u64::from(span.rows)).sum()
+    }
+
+    /// Converts the revisions of URLs in an index of release 0.4, which depend on their signatures.
+    pub(crate) fn revise_urls(&mut self) {
+        let content_of_url = Identity::content_of_url();
+        let mut position = 0;
+        for Span { first, rows, .. } in &mut self.spans {
+            if first.kind == IdentityKind::Entry && first.content == content_of_url {
+                let truth = self.truths.get(position).and_then(Option::as_deref);
+                *first = first.with_url_revision(truth);
+            }
+            position += *rows as usize;
+        }
     }
 
     /// Iterates over the spans of rows that come from shards, each with the hashes of its names.

@@ -75,6 +75,7 @@ impl Recipe {
             root: _,
             run: _,
             is_appending: _,
+            is_pruning: _,
             allowed_changes: _,
             landmark: _,
         } = parts;
@@ -181,11 +182,6 @@ impl Recipe {
             None if name == "precision" => "--precision full".into(),
             Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
             Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
-            // Tasks with masks or depth maps now imply `--full-decode`. The user cannot turn it
-            // off, so the message names the old release instead of the option.
-            None if name == "full-decode" && self.task().is_some_and(OutputKind::has_map) => {
-                "release 0.2, which decoded large JPEGs at a reduced scale for this task".into()
-            }
             Some(Value::Bool(_)) => format!("the option --{name}"),
             Some(value) => format!("the option --{name} {value}"),
             None => format!("no option --{name}"),

@@ -17,9 +17,8 @@ pub(crate) struct Roots {
     /// The path of each root, with a trailing slash. A dataset that is a pattern of SDFS file names
     /// has no directory, so its path is empty.
     prefixes: Vec<String>,
-    /// The inverse of `prefixes`. A directory can have several indexes, because dlc 0.2 recorded
-    /// roots with their globs, which later releases strip.
-    indexes: BTreeMap<String, Vec<u64>>,
+    /// The inverse of `prefixes`.
+    indexes: BTreeMap<String, u64>,
     /// The index of the running job's root in `prefixes`.
     pub(crate) current: u64,
 }
@@ -36,11 +35,11 @@ pub(crate) struct Alias {
 impl Roots {
     pub(crate) fn new(roots: &[String], current: usize) -> Roots {
         let mut prefixes = Vec::new();
-        let mut indexes: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         for (index, root) in (0..).zip(roots) {
             let is_prefix = root.is_empty() || root.ends_with('/');
             let prefix = if is_prefix { root.clone() } else { format!("{root}/") };
-            indexes.entry(prefix.clone()).or_default().push(index);
+            indexes.insert(prefix.clone(), index);
             prefixes.push(prefix);
         }
         Roots { prefixes, indexes, current: current as u64 }
@@ -70,7 +69,7 @@ impl Roots {
             }
             // Every root is valid UTF-8, so no longer prefix can be a root either.
             let Ok(prefix) = str::from_utf8(&address[..end]) else { break };
-            for &root in self.indexes.get(prefix).into_iter().flatten() {
+            if let Some(&root) = self.indexes.get(prefix) {
                 aliases.push(Alias { key: key_of(&address[end..]), root });
             }
         }

@@ -11,6 +11,8 @@ use crate::environment::{Listing, Storage, StorageError, StoredFile};
 const JSON_BYTES_MAX: u64 = 64 << 20;
 /// The number of entries that one step lists. S3 returns this many for one request.
 const STEP_ENTRIES: usize = 1_000;
+/// The beginnings of the names that release 0.4 may have left in a table. They belong to the user.
+const LEFTOVERS_OF_0_4: [&str; 3] = ["_removed", "_damaged", "_notes-"];
 
 /// Whether a listing ends at the first *foreign* file, which dlc has not written. A wrong directory
 /// may have millions of them.
@@ -31,8 +33,6 @@ pub(crate) struct Contents {
     pub(crate) leases: Vec<u32>,
     /// The staged files, each with the epoch in which it was written.
     pub(crate) staged: Vec<(u32, DestinationFile)>,
-    /// The files of deferred rows, each with the first epoch of its run.
-    pub(crate) deferred: Vec<(u32, DestinationFile)>,
     pub(crate) has_manifest: bool,
     /// The name of a file that dlc has not written, if the listing has found any.
     pub(crate) foreign: Option<String>,
@@ -97,7 +97,6 @@ impl Contents {
     fn into_sorted(mut self) -> Contents {
         sort_and_deduplicate(&mut self.leases);
         sort_and_deduplicate(&mut self.staged);
-        sort_and_deduplicate(&mut self.deferred);
         let mut files = std::mem::take(&mut self.parts);
         files.sort();
         files.dedup_by_key(|file| file.name);
@@ -111,14 +110,10 @@ impl Contents {
 
     fn add(&mut self, StoredFile { name, bytes }: StoredFile) {
         let (Some(file), Some(bytes)) = (DestinationFile::parse(&name), bytes) else {
-            // These two directories belong to the user, whatever is in them.
-            let is_set_aside = matches!(
-                name.split('/').next(),
-                Some(DestinationFile::REMOVED_DIRECTORY | DestinationFile::DAMAGED_DIRECTORY)
-            );
+            let is_leftover = LEFTOVERS_OF_0_4.iter().any(|prefix| name.starts_with(prefix));
             // File systems, file managers and schedulers make these. No reader takes them for rows.
             let is_harmless = name.starts_with('.') || name == "lost+found" || name == "_SUCCESS";
-            if !is_set_aside && !is_harmless {
+            if !is_leftover && !is_harmless {
                 self.foreign = Some(name);
             }
             return;
@@ -130,10 +125,7 @@ impl Contents {
             DestinationFile::Staged { epoch, .. } | DestinationFile::StagedPart { epoch, .. } => {
                 self.staged.push((epoch, file));
             }
-            DestinationFile::Deferred { epoch, .. } => self.deferred.push((epoch, file)),
-            DestinationFile::Removed { .. }
-            | DestinationFile::Damaged(_)
-            | DestinationFile::Marker { .. } => {}
+            DestinationFile::Marker { .. } => {}
         }
     }
 
@@ -158,13 +150,6 @@ pub(crate) fn read_json<T: DeserializeOwned>(
     storage: &dyn Storage,
     file: DestinationFile,
 ) -> Result<Option<T>, StorageError> {
-    Ok(json::parse(&read_whole(storage, file)?, JsonKind::Table).ok())
-}
-
-/// Reads the text of a table lease or a manifest.
-pub(crate) fn read_whole(
-    storage: &dyn Storage,
-    file: DestinationFile,
-) -> Result<Vec<u8>, StorageError> {
-    storage.read(file, ByteRange { offset: 0, length: JSON_BYTES_MAX })
+    let content = storage.read(file, ByteRange { offset: 0, length: JSON_BYTES_MAX })?;
+    Ok(json::parse(&content, JsonKind::Table).ok())
 }

@@ -16,9 +16,8 @@
 //! If a user deletes the new version, the superseded file belongs to the table again. So the table
 //! lease lists the pending deletions, and a successor that needs such a file first rewrites it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelRecord;
@@ -29,13 +28,11 @@ use dlc_protocol::source::listing::ByteRange;
 use crate::environment::TableLayout;
 use crate::error::WriteError;
 use crate::orders::WriterOrders;
-use crate::part::PART_BYTES_MAX;
 use crate::part::index::{Lengths, PartIndex};
 use crate::settings::recipe::describe_lengths;
 use crate::storage::batches::Batches;
-use crate::table::deferred::DeferredRows;
 use crate::table::manifest;
-use crate::table::table_lease::{Rename, TableLease};
+use crate::table::table_lease::TableLease;
 use crate::table::{Part, Table, common_columns, widen};
 
 /// The maximum number of parts that are decoded at once, each in a sandbox process of its own.
@@ -46,18 +43,9 @@ pub(crate) const DECODED_PARTS_MAX: usize = 8;
 pub(crate) struct Destination {
     pub(crate) lease: TableLease,
     pub(crate) table: Table,
-    /// The files of [deferred rows](crate::table::deferred), oldest first.
-    pub(crate) deferred: BTreeSet<DestinationFile>,
-    /// The [damaged](crate::maintenance::damage) parts, which are not in `table`. A part is `None`
-    /// if its index is damaged too.
-    pub(crate) damaged: BTreeMap<PartName, Option<Part>>,
-    /// The manifest that a run has found beside damaged parts, and restores if it fails.
-    pub(crate) original_manifest: Option<Vec<u8>>,
     /// Whether the table has a `_manifest.json` that must be marked as incomplete before any part
     /// changes.
     pub(crate) has_manifest: bool,
-    /// The next unused sequence number for the name of a part or of a file of deferred rows.
-    file_count: u32,
 }
 
 impl Destination {
@@ -65,19 +53,22 @@ impl Destination {
         Destination {
             lease,
             table: Table::default(),
-            deferred: BTreeSet::new(),
-            damaged: BTreeMap::new(),
-            original_manifest: None,
             has_manifest: false,
-            file_count: 0,
         }
     }
 
-    /// Returns the name of the committed part with this `sequence`, and reserves all sequence
-    /// numbers up to it.
-    pub(crate) fn committed_name(&mut self, sequence: u32) -> PartName {
-        // The parts that the writer makes while it closes the table must be newer.
-        self.file_count = self.file_count.max(sequence + 1);
+    /// Iterates over the parts of earlier runs, oldest first.
+    pub(crate) fn earlier_parts(&self) -> impl DoubleEndedIterator<Item = &Part> + Clone {
+        self.table.parts().filter(|part| part.file.name.epoch < self.lease.record.first_epoch)
+    }
+
+    /// Iterates over the parts of this run, oldest first.
+    pub(crate) fn own_parts(&self) -> impl Iterator<Item = &Part> + Clone {
+        self.table.parts().filter(|part| part.file.name.epoch >= self.lease.record.first_epoch)
+    }
+
+    /// Returns the name of the committed part with this `sequence`.
+    pub(crate) fn committed_name(&self, sequence: u32) -> PartName {
         let record = &self.lease.record;
         PartName { epoch: record.first_epoch, sequence, tag: record.settings.tag(), version: None }
     }
@@ -124,27 +115,13 @@ impl Destination {
         self.lease.record.pending_deletions.contains(&name)
     }
 
-    /// Queues the deletion of files for which the table has a higher version. A damaged file moves
-    /// to `_damaged/` instead.
-    pub(crate) fn delete_superseded(&mut self, mut names: Vec<PartName>) {
+    /// Queues the deletion of files for which the table has a higher version.
+    pub(crate) fn delete_superseded(&mut self, names: Vec<PartName>) {
         if names.is_empty() {
             return;
         }
         self.mark_incomplete();
-        let mut renames = Vec::new();
-        for name in names.extract_if(.., |name| self.lease.record.damaged.contains(name)) {
-            let to = DestinationFile::Damaged(name);
-            renames.push(Rename { from: DestinationFile::Part(name), to });
-        }
-        if !renames.is_empty() {
-            self.lease.rename_all(renames);
-        }
         self.lease.delete_all(names.into_iter().map(DestinationFile::Part));
-    }
-
-    /// Queues the deletion of the files of deferred rows.
-    pub(crate) fn delete_deferred(&mut self) {
-        self.lease.delete_all(std::mem::take(&mut self.deferred));
     }
 
     /// Queues the deletion of parts that have no rows, and whose lower versions are deleted.
@@ -155,14 +132,6 @@ impl Destination {
         self.delete_superseded(names);
     }
 
-    /// Returns an unused name for a part that is newer than all other parts.
-    fn newest_name(&mut self) -> PartName {
-        let sequence = self.file_count;
-        self.file_count += 1;
-        let tag = self.lease.record.settings.tag();
-        PartName { epoch: self.lease.epoch, sequence, tag, version: None }
-    }
-
     /// Returns the name under which the part `name` is rewritten.
     fn rewritten_name(&mut self, name: PartName) -> PartName {
         if failpoints::is_active(Failpoint::PartOverwritten) {
@@ -170,10 +139,8 @@ impl Destination {
         }
         if failpoints::is_active(Failpoint::RewrittenPartOutranks) {
             self.table.remove(name);
-            return PartName {
-                sequence: 1_000 + self.newest_name().sequence,
-                ..self.newest_name()
-            };
+            let sequence = name.sequence + 1_000 * (1 + name.epoch);
+            return PartName { epoch: self.lease.epoch, sequence, version: None, ..name };
         }
         name.next_version(self.lease.epoch)
     }
@@ -217,31 +184,12 @@ impl Editor<'_> {
     pub(crate) fn read_rows(&self, name: PartName) -> Result<Vec<Row>, WriteError> {
         let environment = self.batches.environment();
         let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
-        let file = environment.storage().read(DestinationFile::Part(name), range)?;
+        let file = environment.storage().read(DestinationFile::Part(name), range);
+        let file = file.map_err(|error| WriteError::from(error).in_part(name))?;
         let damaged = |cause| WriteError::Damaged(name, cause);
         let index = PartIndex::of_file(&file).map_err(damaged)?;
         let rows = environment.decode(&self.output(&index.columns), &file);
         index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
-    }
-
-    /// Reads a file of deferred rows, and checks that each row has a valid serial.
-    pub(crate) fn read_deferred(&self, file: DestinationFile) -> Result<DeferredRows, WriteError> {
-        let range = ByteRange { offset: 0, length: PART_BYTES_MAX };
-        let has_serial = |row: &Row| row.identity.is_some_and(|input| input.serial() < u64::MAX);
-        let content = self.batches.environment().storage().read(file, range)?;
-        match DeferredRows::from_stored(&content) {
-            Ok(deferred) if deferred.rows().all(has_serial) => Ok(deferred),
-            _ => Err(WriteError::PartsChanged),
-        }
-    }
-
-    /// Queues the writing of deferred rows, unless their file exists already. `name` is the name
-    /// under which the Raft log has committed them.
-    pub(crate) fn publish_deferred(&mut self, name: PartName, deferred: &DeferredRows) {
-        let file = DestinationFile::Deferred { epoch: name.epoch, sequence: name.sequence };
-        if self.destination.deferred.insert(file) {
-            self.destination.lease.publish(file, deferred.to_stored());
-        }
     }
 
     /// Returns the schema that all parts should have. This visits all parts, so a scan of the table
@@ -255,36 +203,17 @@ impl Editor<'_> {
         Schema { columns, embedding_length: table.lengths().common() }
     }
 
-    /// Returns the record of the job's own model.
-    pub(crate) fn own_model(&self) -> Option<ModelRecord> {
-        self.orders.spec.model_record.as_deref().cloned()
-    }
-
     /// Returns the record that the rows of the part `name` keep when they are written again. If the
     /// job has the same model, its record is used, because the model may have moved.
-    pub(crate) fn model_of(&self, name: PartName) -> Option<ModelRecord> {
+    fn model_of(&self, name: PartName) -> Option<ModelRecord> {
         let recorded = self.destination.table.part(name).index.model_record.clone()?;
-        Some(self.own_model().filter(|own| own.is_same_model(&recorded)).unwrap_or(recorded))
+        let own = self.orders.spec.model_record.as_deref();
+        Some(own.filter(|own| own.is_same_model(&recorded)).cloned().unwrap_or(recorded))
     }
 
-    /// Queues the writing of `rows`, which `model` has computed, as a part that is newer than all
-    /// other parts.
-    pub(crate) fn append(
-        &mut self,
-        model: Option<&ModelRecord>,
-        rows: &[Row],
-    ) -> Result<(), WriteError> {
-        let name = self.destination.newest_name();
-        self.publish(name, model, rows)
-    }
-
-    /// Queues the writing of `rows`, which `model` has computed, as the new part `name`.
-    pub(crate) fn publish(
-        &mut self,
-        name: PartName,
-        model: Option<&ModelRecord>,
-        rows: &[Row],
-    ) -> Result<(), WriteError> {
+    /// Queues the writing of the job's `rows` as the new part `name`.
+    pub(crate) fn publish(&mut self, name: PartName, rows: &[Row]) -> Result<(), WriteError> {
+        let model = self.orders.spec.model_record.as_deref();
         let columns = self.orders.columns.clone();
         let own = Lengths::of(self.batches.environment().encoder(), &self.output(&columns), rows);
         let embedding_length = self.destination.table.lengths().merge(own).common();
@@ -323,23 +252,8 @@ impl Editor<'_> {
     }
 
     fn is_deletable(&self, part: &PartRows) -> bool {
-        let Destination { table, lease, .. } = &*self.destination;
-        let is_empty =
-            table.part(part.name).serials.is_empty() && !lease.record.damaged.contains(&part.name);
+        let is_empty = self.destination.table.part(part.name).serials.is_empty();
         part.rows.is_empty() && (is_empty || failpoints::is_active(Failpoint::PartDeletedUnfenced))
-    }
-
-    /// Adds the damaged parts to the table without their rows, so that they can be discarded like
-    /// any other part. Returns their names.
-    pub(crate) fn give_up_damaged_parts(&mut self) -> VecDeque<PartName> {
-        let names = VecDeque::from_iter(std::mem::take(&mut self.destination.damaged).into_keys());
-        let schema = self.common_schema();
-        for &name in &names {
-            let mut index = PartIndex::new(&[], schema.columns.clone(), Lengths::None);
-            index.declared_length = schema.embedding_length;
-            self.destination.table.insert(Part::new(PartFile { name, bytes: 0 }, index));
-        }
-        names
     }
 
     /// Takes one batch of parts from `names`, and queues their deletion with all their rows.
@@ -349,33 +263,6 @@ impl Editor<'_> {
     ) -> Result<(), WriteError> {
         let batch = names.drain(..names.len().min(self.batches.size_max()));
         self.rewrite(batch.map(|name| PartRows { name, rows: Vec::new() }).collect(), None)
-    }
-
-    /// Copies the results that are about to leave their `parts` to `_removed/`, and counts them.
-    pub(crate) fn save_removed(&mut self, mut parts: Vec<PartRows>) -> Result<(), WriteError> {
-        // A previous writer may have died between the copy and the rewrite of a part.
-        let saved = &self.destination.lease.record.removed.saved_parts;
-        parts.retain(|part| !part.rows.is_empty() && !saved.contains(&part.name));
-        if parts.is_empty() || failpoints::is_active(Failpoint::RemovedWithoutCopy) {
-            return Ok(());
-        }
-        let encoded = self.encode_all(&parts, None)?;
-        let Destination { lease, table, .. } = self.destination;
-        let epoch = lease.record.first_epoch;
-        let run = self.orders.parts.run;
-        let removed = &mut lease.record.removed;
-        removed.saved_parts.retain(|name| table.has_version(*name));
-        let mut files = Vec::new();
-        for (part, (_, content)) in parts.iter().zip(encoded) {
-            files.push((DestinationFile::Removed { epoch, sequence: removed.files, run }, content));
-            removed.files += 1;
-            removed.results += part.rows.len() as u64;
-            removed.saved_parts.push(part.name);
-        }
-        // If the writer dies between these two changes, its successor writes the same files again.
-        lease.publish_all(files);
-        lease.save_record();
-        Ok(())
     }
 
     /// Encodes all `parts` at once, with their own models, and with `schema` or their own schemas.

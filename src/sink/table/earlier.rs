@@ -8,19 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, PartName, Verdict};
+use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, Verdict};
 use rangemap::RangeSet;
 
 use crate::part::index::{ShardId, Span};
 use crate::settings::roots::{Alias, Roots};
-use crate::table::table_lease::TableLeaseRecord;
-use crate::table::{Part, Table, covers, range_set, result_serials};
+use crate::table::destination::Destination;
+use crate::table::{covers, range_set};
 
 /// The average number of rows per hash bucket.
 const BUCKET_ROWS: usize = 4;
-/// The maximum number of earlier rows with the same image path or URL that are searched for a
-/// reusable result. A list may repeat an address many times.
-const REUSE_CANDIDATES_MAX: usize = 64;
 
 /// An in-memory index of the rows that a table had when a run began.
 pub struct EarlierRows {
@@ -31,18 +29,18 @@ pub struct EarlierRows {
     /// Keys are hashes, so all buckets have about the same size, and a lookup costs only two CPU
     /// cache misses.
     starts: Vec<usize>,
-    /// The serials of all rows with a result.
-    pub(crate) results: RangeSet<u64>,
     /// The serials of the results, and of the error rows that a new attempt would only repeat.
     lasting: RangeSet<u64>,
     /// The serials of all error rows.
     errors: RangeSet<u64>,
-    /// For each shard, the hashes of those of its revisions that have rows.
-    shards: BTreeMap<ShardId, BTreeSet<u64>>,
+    /// For each shard, the hashes of those of its revisions that have rows, and whether any of the
+    /// rows is a result.
+    shards: BTreeMap<ShardId, BTreeMap<u64, bool>>,
     /// The serials of the rows whose input is the last in its shard. They mark where each shard's
     /// rows end.
     last_members: BTreeSet<u64>,
     is_appending: bool,
+    is_pruning: bool,
     roots: Roots,
 }
 
@@ -75,27 +73,20 @@ fn unclaimed(state: InputState) -> Verdict {
 }
 
 impl EarlierRows {
-    /// Indexes the rows that earlier runs have left in `table`. Replaced rows must have been
-    /// removed already. The rows of [damaged](crate::maintenance::damage) parts count as errors.
-    pub(crate) fn new(
-        table: &Table,
-        damaged: &BTreeMap<PartName, Option<Part>>,
-        record: &TableLeaseRecord,
-    ) -> EarlierRows {
-        let TableLeaseRecord { first_epoch, ref settings, .. } = *record;
-        let spans = || {
-            let intact = table.earlier(first_epoch).flat_map(|part| &part.index.spans).copied();
-            let damaged = damaged.values().flatten().flat_map(|part| &part.index.spans);
-            intact.chain(damaged.map(Span::as_failed))
-        };
+    /// Indexes the rows that earlier runs have left in `destination`. Replaced rows must have been
+    /// removed already.
+    pub(crate) fn new(destination: &Destination, is_pruning: bool) -> EarlierRows {
+        let settings = &destination.lease.record.settings;
+        let spans = || destination.earlier_parts().flat_map(|part| &part.index.spans).copied();
         let mut rows = Vec::new();
-        let mut shards: BTreeMap<ShardId, BTreeSet<u64>> = BTreeMap::new();
+        let mut shards: BTreeMap<ShardId, BTreeMap<u64, bool>> = BTreeMap::new();
         // No input claims the error row of an invalid record, or of an unread or missing path,
         // because each run writes those rows anew.
         for span in spans().filter(|span| !span.first.kind.is_fault()) {
             match span.shard() {
                 Some(shard) => {
-                    shards.entry(shard).or_default().insert(span.first.revision);
+                    let revisions = shards.entry(shard).or_default();
+*revisions.entry(span.first.revision).or_default() |= !span.is_error;
                 }
                 None => rows.push(span),
             }
@@ -111,18 +102,14 @@ impl EarlierRows {
         EarlierRows {
             rows,
             starts,
-            results: result_serials(table.earlier(first_epoch)),
             lasting: range_set(spans().filter(|span| span.is_lasting()).map(|span| span.serials())),
             errors: range_set(spans().filter(|span| span.is_error).map(|span| span.serials())),
             shards,
             last_members: last_members.map(|span| span.first.serial()).collect(),
-            is_appending: settings.append,
+            is_appending: settings.append && !failpoints::is_active(Failpoint::AppendReplacesResult),
+            is_pruning,
             roots: settings.roots(),
         }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.results.is_empty() && self.errors.is_empty()
     }
 
     /// Compares each input of one page with its row from an earlier run, and returns the verdicts
@@ -139,14 +126,20 @@ impl EarlierRows {
         for (NamedIdentity { identity, name }, own_row) in inputs.iter().zip(own_rows) {
             let (input, other_name) = self.as_known(*identity, name);
             let verdict = match input.kind {
-                _ if let Some(row) = own_row => compare(&input, row),
+                _ if let Some(row) = own_row => self.compare(&input, row),
                 IdentityKind::File => self.lookup_file(input, name),
                 IdentityKind::Entry => self.lookup_entry(&input, name, &mut claims),
                 IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
                 IdentityKind::Shard => self.lookup_shard(&input),
-                IdentityKind::Invalid | IdentityKind::Unread | IdentityKind::Missing => {
-                    unclaimed(InputState::New)
-                }
+                // Only `--prune` asks what an empty directory has had. With `--append`, inputs may be
+                // deleted after their job, so a broken link is no sign of a fault either.
+                IdentityKind::EmptyDirectory if !self.is_pruning => unclaimed(InputState::Unchanged),
+                IdentityKind::Unusable if self.is_appending => unclaimed(InputState::Unchanged),
+                IdentityKind::Invalid
+                | IdentityKind::Unread
+                | IdentityKind::Missing
+                | IdentityKind::Unusable
+                | IdentityKind::EmptyDirectory => unclaimed(InputState::New),
             };
             let known_as = other_name.map(|name| NamedIdentity { identity: input, name }.into());
             verdicts.push(Verdict { known_as, ..verdict });
@@ -158,7 +151,7 @@ impl EarlierRows {
     /// dataset has each file only once, so no other input competes for the row.
     fn lookup_file(&self, file: Identity, name: &str) -> Verdict {
         if let Some(row) = self.file_row(&Alias { key: file.key, root: self.roots.current }) {
-            return compare(&file, row);
+            return self.compare(&file, row);
         }
         if !self.is_appending {
             return unclaimed(InputState::New);
@@ -166,11 +159,11 @@ impl EarlierRows {
         // With `--append`, another dataset may have had the file: below another root, or in a list.
         let aliases = self.roots.aliases(&file, name);
         if let Some(row) = aliases.iter().find_map(|alias| self.file_row(alias)) {
-            return compare_image(&file, row);
+            return self.compare(&file, row);
         }
         let address = self.roots.address(self.roots.current, name);
         match self.with_key(Identity::new(IdentityKind::Entry, address.as_bytes()).key).first() {
-            Some(row) => compare_image(&file, row),
+            Some(row) => self.compare(&file, row),
             None => unclaimed(InputState::New),
         }
     }
@@ -198,13 +191,6 @@ impl EarlierRows {
 
     fn file_row(&self, name: &Alias) -> Option<&Span> {
         self.with_key(name.key).iter().find(|row| row.first.root_index() == name.root)
-    }
-
-    /// Returns the serial of an earlier result for the same image, which `entry` can copy.
-    pub(crate) fn find_reusable_result(&self, entry: &Identity) -> Option<u64> {
-        let mut rows = self.with_key(entry.key).iter().take(REUSE_CANDIDATES_MAX);
-        let row = rows.find(|row| compare(entry, row).state == InputState::Retained)?;
-        Some(row.first.serial())
     }
 
     fn with_key(&self, key: [u64; 2]) -> &[Span] {
@@ -237,11 +223,11 @@ impl EarlierRows {
         if !self.is_appending
             && let Some(row) = claims.take(results)
         {
-            return compare(entry, row);
+            return self.compare(entry, row);
         }
         let own_errors = equal_range(errors, entry.kept_hash(), |row| row.first.kept_hash());
         if let Some(row) = claims.take(own_errors) {
-            return compare(entry, row);
+            return self.compare(entry, row);
         }
         if !self.is_appending {
             return unclaimed(InputState::New);
@@ -251,19 +237,15 @@ impl EarlierRows {
             if let Some(file_row) = self.file_row(&alias)
                 && let Some(row) = claims.take(std::slice::from_ref(file_row))
             {
-                return compare_image(entry, row);
+                return self.compare(entry, row);
             }
         }
-        match self.find_reusable_result(entry) {
-            // The entry needs a row of its own, but can copy the result of the same image.
-            Some(_) => unclaimed(InputState::Retained),
-            None => unclaimed(InputState::New),
-        }
+        unclaimed(InputState::New)
     }
 
     fn lookup_member(&self, member: &Identity) -> Verdict {
         // The serial depends on the shard's revision, so a member finds only rows of the same
-        // bytes. Rows of other revisions are not claimed here: they are later pruned by name.
+        // bytes. Rows of other revisions are not claimed here: they are later replaced by name.
         let serial = member.serial();
         let mut revisions =
             self.shards.get(&(member.key, member.root_index())).into_iter().flatten();
@@ -271,7 +253,7 @@ impl EarlierRows {
             Verdict { state: InputState::Unchanged, claimed: serial..serial + 1, known_as: None }
         } else if self.errors.contains(&serial) {
             unclaimed(InputState::Failed)
-        } else if revisions.any(|revision| *revision != member.revision) {
+        } else if revisions.any(|(revision, _)| *revision != member.revision) {
             unclaimed(InputState::Changed)
         } else {
             unclaimed(InputState::New)
@@ -284,57 +266,50 @@ impl EarlierRows {
         let Some(revisions) = self.shards.get(&(shard.key, shard.root_index())) else {
             return unclaimed(InputState::New);
         };
-        if !revisions.contains(&shard.revision) {
-            return unclaimed(InputState::Changed);
-        }
+        let has_rows = revisions.contains_key(&shard.revision);
         let first = shard.serial();
         // If the shard's last member has no row, the search returns a row of another shard. The
         // range then has a gap, so the shard is read.
-        match self.last_members.range(first..).next().map(|last| first..last + 1) {
-            Some(claimed) if covers(&self.lasting, &claimed) => {
-                Verdict { state: InputState::Unchanged, claimed, known_as: None }
-            }
-            _ => unclaimed(InputState::Incomplete),
+        if has_rows
+            && let Some(last) = self.last_members.range(first..).next()
+            && covers(&self.lasting, &(first..last + 1))
+        {
+            let claimed = first..last + 1;
+            return Verdict { state: InputState::Unchanged, claimed, known_as: None };
         }
+        let has_other_results =
+            revisions.iter().any(|(revision, has_results)| *revision != shard.revision && *has_results);
+        if self.is_appending && has_other_results {
+            return unclaimed(InputState::Conflicting);
+        }
+        unclaimed(if has_rows { InputState::Incomplete } else { InputState::Changed })
     }
-}
 
-/// Compares an image file or a list entry with its `row` from an earlier run, to decide whether the
-/// model must run again.
-fn compare(input: &Identity, row: &Span) -> Verdict {
-    // `UNKNOWN` means that the file could not be examined, so it does not even match itself.
-    let is_same = |new, old| new != Identity::UNKNOWN && new == old;
-    let is_same_row = is_same(input.revision, row.first.revision);
-    let is_same_image = is_same(input.content, row.first.content);
-    let state = if row.is_undecodable() && is_same_row && is_same_image {
-        // The same decoder would refuse the same bytes again.
-        InputState::Unchanged
-    } else if row.is_error {
-        // The cause may be gone even if the file is the same, so every run tries again.
-        InputState::Failed
-    } else if is_same_row && is_same_image {
-        InputState::Unchanged
-    } else if is_same_row || is_same_image {
-        // The result still holds, and only the name, the true label or the kept values are new.
-        InputState::Retained
-    } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
-        // The input is read again. If that fails too, as in an outage, the earlier result stays,
-        // because a failure to read never replaces a result.
-        InputState::Unknown
-    } else {
-        InputState::Changed
-    };
-    // The input still exists, whatever its state, so its row must not count as vanished.
-    Verdict { state, claimed: row.serials(), known_as: None }
-}
-
-/// Compares an image file or an entry with its `row` from an earlier run over another dataset. As
-/// long as the image is unchanged, the row keeps its name and its true label.
-fn compare_image(input: &Identity, row: &Span) -> Verdict {
-    let verdict = compare(input, row);
-    match verdict.state {
-        InputState::Retained => Verdict { state: InputState::Unchanged, ..verdict },
-        _ => verdict,
+    /// Compares an image file or a list entry with its `row` from an earlier run, to decide whether
+    /// the model must run again.
+    fn compare(&self, input: &Identity, row: &Span) -> Verdict {
+        // `UNKNOWN` means that the file could not be examined, so it does not even match itself.
+        let is_same = |new, old| new != Identity::UNKNOWN && new == old;
+        let is_same_image = is_same(input.content, row.first.content);
+        // With `--append`, a row keeps its name and its true label, whichever dataset has its image.
+        let is_current =
+            is_same_image && (self.is_appending || is_same(input.revision, row.first.revision));
+        let state = if is_current && row.is_lasting() {
+            InputState::Unchanged
+        } else if row.is_error {
+            // The cause may be gone even if the file is the same, so every run tries again.
+            InputState::Failed
+        } else if self.is_appending {
+            InputState::Conflicting
+        } else if is_same_image {
+            InputState::Relabelled
+        } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
+            InputState::Unknown
+        } else {
+            InputState::Changed
+        };
+        // The input still exists, whatever its state, so its row must not count as vanished.
+        Verdict { state, claimed: row.serials(), known_as: None }
     }
 }
 

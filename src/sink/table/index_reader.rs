@@ -57,7 +57,8 @@ impl<T: Send> IndexReader<T> {
             let mut begun = Vec::new();
             let range = ByteRange { offset: 0, length: self.start_bytes };
             let result = batches.run(&mut self.unread, &mut begun, |file| {
-                Ok(storage.read(DestinationFile::Part(file.name), range)?)
+                let start = storage.read(DestinationFile::Part(file.name), range);
+                start.map_err(|error| WriteError::from(error).in_part(file.name))
             });
             self.begun = begun.into();
             result?;
@@ -69,7 +70,8 @@ impl<T: Send> IndexReader<T> {
         let batches = batches.limit(self.count_fitting());
         batches.run(&mut self.begun, &mut self.finished, |(file, start)| {
             let stored = DestinationFile::Part(file.name);
-            read(*file, &PartReader::new(storage, stored, file.bytes, start))
+            let part = PartReader::new(storage, stored, file.bytes, start);
+            read(*file, &part).map_err(|error| error.in_part(file.name))
         })?;
         Ok(self.finished.drain(..).map(|((file, _), result)| (file, result)).collect())
     }

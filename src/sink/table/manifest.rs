@@ -1,12 +1,12 @@
 //! `_manifest.json`, which tells people and scripts that a table is complete, and what it is.
 //!
-//! A [writer](crate::Writer) reads only three things from the manifest: whether dlc has written it,
-//! the format version of the whole destination, and the table's settings if the lease file is lost.
-//! It never uses the manifest's list of parts.
+//! A [writer](crate::Writer) reads from the manifest whether dlc has written it, the format version
+//! of the whole destination, the table's settings if the lease file is lost, and which parts are
+//! missing.
 
 use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::parts::DestinationFile;
-use serde::Deserialize;
+use dlc_protocol::parts::{DestinationFile, PartFile, RunSummary};
+use serde::{Deserialize, Serialize};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -17,7 +17,9 @@ use crate::table::Table;
 use crate::table::table_lease::TableLeaseRecord;
 
 const FORMAT: &str = "dlc-parts";
-pub(crate) const VERSION: u32 = 4;
+pub(crate) const VERSION: u32 = 5;
+/// The version of release 0.4, whose tables this release continues.
+pub(crate) const PREVIOUS_VERSION: u32 = 4;
 
 /// What a writer reads of a manifest.
 #[derive(Deserialize)]
@@ -45,6 +47,51 @@ impl Manifest {
     }
 }
 
+/// The parts that a complete manifest lists, and that its table lacks.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct MissingParts {
+    pub(crate) count: u64,
+    /// The first [`RunSummary::NAMES_MAX`] names.
+    pub(crate) names: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct PartList {
+    parts: Vec<ListedPart>,
+}
+
+#[derive(Deserialize)]
+struct ListedPart {
+    name: String,
+}
+
+impl MissingParts {
+    /// Compares the manifest with the sorted parts that are `present`. Returns `None` if the
+    /// manifest lists no parts, because it is not complete.
+    pub(crate) fn find(
+        storage: &dyn Storage,
+        present: &[PartFile],
+    ) -> Result<Option<MissingParts>, StorageError> {
+        let Some(PartList { parts }) = read_json(storage, DestinationFile::Manifest)? else {
+            return Ok(None);
+        };
+        let mut missing = MissingParts::default();
+        for ListedPart { name } in parts {
+            let Some(DestinationFile::Part(part)) = DestinationFile::parse(&name) else { continue };
+            // A higher version takes the place of the part, as in a mirror with an old manifest.
+            let next = present.get(present.partition_point(|file| file.name < part));
+            if next.is_some_and(|file| file.name.original() == part.original()) {
+                continue;
+            }
+            missing.count += 1;
+            if missing.names.len() < RunSummary::NAMES_MAX {
+                missing.names.push(name);
+            }
+        }
+        Ok(Some(missing))
+    }
+}
+
 /// Encodes the manifest of a completed job. `skipped` is the number of entries in the dataset that
 /// were not inputs.
 pub(crate) fn complete(record: &TableLeaseRecord, table: &Table, skipped: u64) -> Vec<u8> {
@@ -61,8 +108,7 @@ pub(crate) fn complete(record: &TableLeaseRecord, table: &Table, skipped: u64) -
         "unchanged": run.unchanged,
         "stale": run.stale.total(),
         "removed": run.removed,
-        // The rows that `--append` has kept although their inputs are not in this job's dataset.
-        "vanished": summary.rows.saturating_sub(run.current_rows()),
+        "vanished": run.vanished,
         "skipped": skipped,
         "parts": Vec::from_iter(parts),
     });

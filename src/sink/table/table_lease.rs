@@ -40,6 +40,7 @@ use crate::error::WriteError;
 use crate::settings::Settings;
 use crate::storage::batches::Batches;
 use crate::storage::contents::{Contents, IfForeign, read_json};
+use crate::table::manifest::MissingParts;
 
 /// How often the table lease is renewed. A second job that waits for the lease to expire fails as
 /// soon as it sees a renewal, provided that the lease has `is_confirmed` set.
@@ -66,30 +67,14 @@ pub(crate) struct TableLeaseRecord {
     /// starts again.
     pub(crate) table: Option<PartsSummary>,
     pub(crate) settings: Settings,
-    pub(crate) removed: Removals,
-    /// The counts of a completed run. Set once the run has made the table match its dataset.
+    /// The counts of a completed run. Set once the run has surveyed the table.
     pub(crate) summary: Option<RunSummary>,
-    /// The parts that were damaged when the run opened the table, and whose rows it computes again.
+    /// The missing parts that no completed run has reported yet.
     #[serde(default)]
-    pub(crate) damaged: BTreeSet<PartName>,
+    pub(crate) missing_parts: MissingParts,
     /// The superseded files that this writer or an earlier writer may still delete.
     #[serde(default)]
     pub(crate) pending_deletions: BTreeSet<PartName>,
-    /// The settings of the previous run, while this run may still fail because of a damaged part.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) previous_settings: Option<Box<Settings>>,
-}
-
-/// What a run has copied so far to `_removed/`, the backup of the results that it removes from the
-/// table. The table lease records this, so that the next writer neither copies results twice nor
-/// loses their count.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Removals {
-    pub(crate) results: u64,
-    pub(crate) files: u32,
-    /// The parts whose leaving results are copied already. A crash may have prevented their rewrite.
-    #[serde(default)]
-    pub(crate) saved_parts: Vec<PartName>,
 }
 
 impl TableLeaseRecord {
@@ -109,8 +94,7 @@ impl TableLeaseRecord {
 
     /// Returns a key that orders the lease records of one run by how far the run has come.
     fn progress(&self) -> impl Ord + use<> {
-        let has_baseline = self.settings.baseline_results.is_some();
-        (self.table.is_some(), self.summary.is_some(), self.removed.files, has_baseline)
+        (self.table.is_some(), self.summary.is_some(), self.missing_parts.count)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -410,8 +394,7 @@ impl TableLease {
                 self.record.is_released = earlier.table.is_some();
                 self.record.table = earlier.table;
                 self.record.summary = earlier.summary;
-                self.record.removed = earlier.removed;
-                self.record.settings.baseline_results = earlier.settings.baseline_results;
+                self.record.missing_parts = earlier.missing_parts;
                 self.record.settings.dataset_format = earlier.settings.dataset_format;
                 self.save_record();
             }

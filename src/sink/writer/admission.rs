@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use dlc_protocol::model::{HubCommit, ModelSlot};
-use dlc_protocol::parts::PartFile;
+use dlc_protocol::parts::{DestinationFile, PartFile};
+use dlc_protocol::source::listing::ByteRange;
 use dlc_protocol::types::Time;
 
 use crate::environment::{Environment, Storage, StorageError};
@@ -13,8 +14,8 @@ use crate::orders::WriterOrders;
 use crate::part::is_outdated;
 use crate::settings::Settings;
 use crate::storage::contents::{Contents, IfForeign, Lister};
-use crate::table::manifest::{Manifest, VERSION};
-use crate::table::table_lease::{Removals, TABLE_LEASE_TIME, TableLease, TableLeaseRecord};
+use crate::table::manifest::{Manifest, MissingParts, PREVIOUS_VERSION, VERSION};
+use crate::table::table_lease::{TABLE_LEASE_TIME, TableLease, TableLeaseRecord};
 
 /// The state of a writer until it has acquired the table lease.
 #[derive(Default)]
@@ -112,13 +113,8 @@ impl Admission {
         {
             return Err(WriteError::Foreign(name.clone()));
         }
-        // Release 0.2 has rewritten the parts of release 0.1 from the oldest to the newest. So if
-        // any part is still outdated, the newest part is.
-        if orders.first_epoch.is_none()
-            && let Some(newest) = contents.parts.last()
-            && is_outdated(storage, *newest)?
-        {
-            return Err(WriteError::Outdated);
+        if orders.first_epoch.is_none() {
+            check_release(storage, manifest.as_ref(), &contents.parts)?;
         }
         let latest = TableLeaseRecord::read_latest(storage, &contents.leases)?;
         let mut record = new_record(orders, contents.next_epoch());
@@ -137,10 +133,12 @@ impl Admission {
                     return Err(WriteError::ForeignManifest);
                 }
                 if let Some(settings) = recorded_settings(storage, contents)? {
-                    record.previous_settings = Some(settings.clone().into());
                     record.settings = settings.continued(orders)?;
                 }
                 check_tags(&contents.parts, &record.settings)?;
+                if let Some(unfinished) = latest.as_ref().filter(|latest| latest.summary.is_none()) {
+                    record.missing_parts = unfinished.missing_parts.clone();
+                }
                 // This comes last, so that a job does not wait for the table lease only to be
                 // refused.
                 if let Some(held) = latest.filter(|latest| !latest.is_released)
@@ -188,6 +186,22 @@ fn begin_listing(
     Ok(Lister::new("", IfForeign::Stop))
 }
 
+/// Fails if a release before 0.4 has begun the table. An unfinished table has no manifest, so its
+/// oldest part is checked too.
+fn check_release(
+    storage: &dyn Storage,
+    manifest: Option<&Manifest>,
+    parts: &[PartFile],
+) -> Result<(), WriteError> {
+    if manifest.is_some_and(|manifest| manifest.version < PREVIOUS_VERSION) {
+        return Err(WriteError::Outdated);
+    }
+    let Some(oldest) = parts.first() else { return Ok(()) };
+    let start = storage.read(DestinationFile::Part(oldest.name), ByteRange { offset: 0, length: 16 });
+    // If the part cannot be read, the opening of the table finds out why.
+    if start.is_ok_and(|start| is_outdated(&start)) { Err(WriteError::Outdated) } else { Ok(()) }
+}
+
 /// Fails if the destination is inside the directory of another table.
 fn check_ancestors(environment: &dyn Environment) -> Result<(), WriteError> {
     for (path, manifest) in environment.read_outer_manifests() {
@@ -208,11 +222,9 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> TableLeaseRecord {
         is_confirmed: false,
         is_released: false,
         table: None,
-        removed: Removals::default(),
         summary: None,
-        damaged: BTreeSet::new(),
+        missing_parts: MissingParts::default(),
         pending_deletions: BTreeSet::new(),
-        previous_settings: None,
         settings: Settings::new(orders),
     }
 }

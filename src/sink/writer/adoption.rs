@@ -17,9 +17,7 @@ use crate::orders::PendingPart;
 use crate::part::footer::has_intact_footer;
 use crate::part::index::PartIndex;
 use crate::part::part_reader::PartReader;
-use crate::table::deferred::DeferredRows;
 use crate::table::destination::Editor;
-use crate::table::earlier::EarlierRows;
 use crate::table::table_lease::Rename;
 
 /// Which of the committed parts are in the table, and which are lost, once the queued file
@@ -61,7 +59,7 @@ impl StagedPart<'_> {
         let index = PartIndex::of_head(&head, self.blob.bytes);
         let index = index.map_err(|cause| WriteError::Damaged(self.name, cause))?;
         let reader = PartReader::new(storage, self.file(), self.blob.bytes, &head);
-        Ok(has_intact_footer(environment, &reader, &index)?.then_some(index))
+        Ok(has_intact_footer(&reader, &index)?.then_some(index))
     }
 }
 
@@ -69,7 +67,6 @@ impl StagedPart<'_> {
 /// pending, or none can be read now.
 pub(crate) fn adopt(
     editor: &mut Editor,
-    earlier: &EarlierRows,
     pending: &[&PendingPart],
 ) -> Result<Option<Adopted>, WriteError> {
     let mut staged = Vec::new();
@@ -91,7 +88,7 @@ pub(crate) fn adopt(
             && let Some(content) = editor.batches.environment().read_stored(&part.file)
         {
             match part.kind {
-                PartKind::Deferred => write_deferred(editor, earlier, name, &content)?,
+                PartKind::Settled => write_settled(editor, name, &content)?,
                 _ => copy(editor, name, content)?,
             }
             return Ok(Some(written));
@@ -141,31 +138,9 @@ fn copy(editor: &mut Editor, name: PartName, content: Vec<u8>) -> Result<(), Wri
     Ok(())
 }
 
-/// Queues the writing of rows for which no model has run, as for unreadable inputs. If an input may
-/// keep its result from an earlier run, its row is deferred. The other rows enter the table as
-/// error rows.
-fn write_deferred(
-    editor: &mut Editor,
-    earlier: &EarlierRows,
-    name: PartName,
-    content: &[u8],
-) -> Result<(), WriteError> {
+/// Queues the writing of rows for which no model has run, as for unreadable inputs.
+fn write_settled(editor: &mut Editor, name: PartName, content: &[u8]) -> Result<(), WriteError> {
     let rows =
         Vec::<Row>::from_stored(content).map_err(|cause| WriteError::Encode(cause.into()))?;
-    let mut deferred = DeferredRows::default();
-    let mut errors = Vec::new();
-    for row in rows {
-        if let Some(error_row) = deferred.defer_or_return(row, earlier) {
-            errors.push(error_row);
-        }
-    }
-    if deferred.rows().next().is_some() {
-        editor.publish_deferred(name, &deferred);
-    }
-    // The part with the error rows is written last. A new writer that finds it considers this work
-    // done, and would not write the deferred rows.
-    if !errors.is_empty() {
-        editor.publish(name, editor.own_model().as_ref(), &errors)?;
-    }
-    Ok(())
+    editor.publish(name, &rows)
 }

@@ -1,33 +1,44 @@
-//! Opens a table under a new [table lease](crate::table::table_lease): reads the index of each
-//! part, and removes the superseded files and the replaced rows that a killed run has left behind.
+//! Opens a table under a new [table lease](crate::table::table_lease): checks each part and reads
+//! its index, and removes the superseded files and the replaced rows that a killed run has left.
+//!
+//! A part is *damaged* if its size, its index or its footer is not as it was written. Such a part
+//! stops the run before any part changes, because only the user knows whether a backup exists.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
+use dlc_protocol::parts::{PartFile, PartName, SourceColumns};
 
 use crate::error::WriteError;
-use crate::maintenance::damage::{Condition, DAMAGED_PARTS_MAX, examine, refuse_run};
-use crate::maintenance::pruning::Pruning;
-use crate::part::DamagedPart;
-use crate::storage::contents::{Contents, IfForeign, Lister, read_whole};
+use crate::maintenance::removal::Removal;
+use crate::maintenance::replacement::Replacement;
+use crate::part::footer::has_intact_footer;
+use crate::part::index::PartIndex;
+use crate::part::part_reader::PartReader;
+use crate::part::{DamagedPart, is_outdated};
+use crate::storage::contents::{Contents, IfForeign, Lister};
 use crate::table::Part;
-use crate::table::destination::{Destination, Editor};
+use crate::table::destination::Editor;
 use crate::table::index_reader::IndexReader;
+use crate::table::manifest::MissingParts;
 use crate::writer::admission::check_tags;
 
-/// The current stage of opening a table.
+/// The stages of opening a table, in the order in which they run.
 pub(crate) enum Opening {
     Listing(Lister),
+    /// Compares the listing with the manifest.
+    Checking(Contents),
     /// Each step reads the indexes and the footers of several parts.
     Loading {
-        parts: IndexReader<Condition>,
+        parts: IndexReader<Part>,
         superseded: Vec<PartName>,
     },
     /// Deletes these parts of earlier runs, which could read no input.
     Discarding(VecDeque<PartName>),
-    /// Removes the old rows that a killed job has replaced but not deleted.
-    Pruning(Box<Pruning>),
+    /// Finds the old rows that a killed run has replaced but not removed. They must go, so that the
+    /// lookup of an input finds only one row.
+    Comparing(Replacement),
+    Removing(Removal),
 }
 
 impl Opening {
@@ -38,141 +49,101 @@ impl Opening {
     /// Returns how many parts the current scan has yet to read or to rewrite.
     pub(crate) fn parts_left(&self) -> usize {
         match self {
-            Opening::Listing(_) => 0,
+            Opening::Listing(_) | Opening::Checking(_) | Opening::Comparing(_) => 0,
             Opening::Loading { parts, .. } => parts.parts_left(),
             Opening::Discarding(names) => names.len(),
-            Opening::Pruning(pruning) => pruning.parts_left(),
+            Opening::Removing(removal) => removal.parts_left(),
         }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        matches!(self, Opening::Pruning(pruning) if pruning.is_done())
+        matches!(self, Opening::Removing(removal) if removal.is_done())
     }
 
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
-        let environment = editor.batches.environment();
         match self {
+            // Earlier writers are locked out by now, and cannot add a part.
             Opening::Listing(lister) => {
-                if let Some(contents) = lister.step(environment.storage())? {
-                    *self = begin_loading(editor.destination, contents)?;
+                if let Some(contents) = lister.step(editor.batches.environment().storage())? {
+                    *self = Opening::Checking(contents);
                 }
             }
+            Opening::Checking(contents) => {
+                check_contents(editor, contents)?;
+                let Contents { parts, superseded, .. } = std::mem::take(contents);
+                *self = Opening::Loading { parts: IndexReader::new(parts), superseded };
+            }
+            // A superseded file is deleted only now, because it may be the only intact version.
             Opening::Loading { parts, superseded } if parts.is_done() => {
-                record_damage(editor, superseded)?;
                 if !failpoints::is_active(Failpoint::SupersededPartKept) {
                     editor.destination.delete_superseded(std::mem::take(superseded));
                 }
                 *self = Opening::Discarding(find_parts_without_inputs(editor));
             }
             Opening::Loading { parts, .. } => {
-                let read =
-                    parts.step(editor.batches, |file, part| examine(environment, file, part));
-                for (file, condition) in read? {
-                    load(editor, file, condition)?;
+                let columns = &editor.orders.columns;
+                let read = parts.step(editor.batches, |file, part| load(file, part, columns))?;
+                for (_, part) in read {
+                    editor.destination.table.insert(part);
                 }
             }
-            // A killed run leaves both a row and its replacement. The old row is removed, so that
-            // looking up its input finds only the replacement.
             Opening::Discarding(names) if names.is_empty() => {
-                *self = Opening::Pruning(Pruning::of_earlier_parts(editor).into());
+                *self = Opening::Comparing(Replacement::new(editor.destination.earlier_parts()));
             }
             Opening::Discarding(names) => editor.discard_some(names)?,
-            Opening::Pruning(pruning) => pruning.step(editor, None)?,
+            Opening::Comparing(replacement) => {
+                if let Some(replaced) = replacement.step(editor.batches)? {
+                    *self = Opening::Removing(Removal::of_earlier_parts(editor, &replaced));
+                }
+            }
+            Opening::Removing(removal) => removal.step(editor)?,
         }
         Ok(())
     }
 }
 
-/// Records what the listing has found, and queues the deletion of the deferred rows of earlier
-/// runs. Earlier writers are locked out by now, and cannot add a part.
-fn begin_loading(destination: &mut Destination, contents: Contents) -> Result<Opening, WriteError> {
-    check_tags(&contents.parts, &destination.lease.record.settings)?;
-    destination.has_manifest = contents.has_manifest;
-    let mut outdated = Vec::new();
-    for (epoch, file) in contents.deferred {
-        // Deferred rows are valid only for their own run. The files of this run's previous writers
-        // are still needed, because the log counts their rows as written.
-        if epoch < destination.lease.record.first_epoch {
-            outdated.push(file);
-        } else {
-            destination.deferred.insert(file);
-        }
+/// Checks that all parts belong to this table, and records which parts of the manifest are missing.
+fn check_contents(editor: &mut Editor, contents: &Contents) -> Result<(), WriteError> {
+    let lease = &mut editor.destination.lease;
+    check_tags(&contents.parts, &lease.record.settings)?;
+    editor.destination.has_manifest = contents.has_manifest;
+    if !contents.has_manifest {
+        return Ok(());
     }
-    destination.lease.delete_all(outdated);
-    let parts = IndexReader::new(contents.parts);
-    Ok(Opening::Loading { parts, superseded: contents.superseded })
-}
-
-/// Adds a part to the in-memory table, or to the damaged parts.
-fn load(editor: &mut Editor, file: PartFile, condition: Condition) -> Result<(), WriteError> {
-    let Destination { lease, table, damaged, .. } = editor.destination;
-    // Only the names are compared, because the job takes the types from these parts.
-    if let Some(part) = &condition.part
-        && !has_same_names(&part.index.columns, &editor.orders.columns)
+    // The first change of a part takes the list out of the manifest, so the table lease keeps the
+    // names until a run completes and reports them.
+    if let Some(missing) = MissingParts::find(editor.batches.environment().storage(), &contents.parts)?
+        && missing != lease.record.missing_parts
     {
-        return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
-    }
-    // Someone may have restored the part after the job had begun to compute its rows again.
-    let was_damaged =
-        editor.orders.first_epoch.is_some() && lease.record.damaged.contains(&file.name);
-    match condition.part {
-        Some(part) if !condition.is_damaged && !was_damaged => table.insert(part),
-        part => drop(damaged.insert(file.name, part)),
-    }
-    if damaged.len() > DAMAGED_PARTS_MAX {
-        return Err(refuse_run(editor.destination, file.name));
+        lease.record.missing_parts = missing;
+        lease.save_record();
     }
     Ok(())
+}
+
+/// Reads the index of a part, and verifies its size, its footer and the names of its kept columns.
+fn load(file: PartFile, part: &PartReader, columns: &SourceColumns) -> Result<Part, WriteError> {
+    if is_outdated(part.start()) {
+        return Err(WriteError::Outdated);
+    }
+    let index = PartIndex::read(part)?.map_err(|cause| WriteError::Damaged(file.name, cause))?;
+    // Only the names are compared, because the job takes the types from these parts.
+    if !has_same_names(&index.columns, columns) || !has_intact_footer(part, &index)? {
+        return Err(WriteError::Damaged(file.name, DamagedPart::Changed));
+    }
+    Ok(Part::new(file, index))
 }
 
 fn has_same_names(first: &SourceColumns, second: &SourceColumns) -> bool {
     first.kept.iter().map(|kept| &kept.name).eq(second.kept.iter().map(|kept| &kept.name))
 }
 
-/// Records in the table lease which parts are damaged. Fails if the run is certain not to replace
-/// one.
-fn record_damage(editor: &mut Editor, superseded: &[PartName]) -> Result<(), WriteError> {
-    let destination = &mut *editor.destination;
-    let record = &destination.lease.record;
-    let names = BTreeSet::from_iter(destination.damaged.keys().copied());
-    // A running job relies on the rows that it has found or written.
-    if editor.orders.first_epoch.is_some() {
-        return match names.difference(&record.damaged).next() {
-            Some(name) => Err(WriteError::Damaged(*name, DamagedPart::Changed)),
-            None => Ok(()),
-        };
-    }
-    for (&name, part) in &destination.damaged {
-        // Nothing says which inputs the part had, and with `--append` they may be gone.
-        let is_unknown = record.settings.append && part.is_none();
-        // A lower version may be the only good copy of the rows, so it must not be deleted.
-        if is_unknown || superseded.iter().any(|lower| lower.original() == name.original()) {
-            return Err(refuse_run(destination, name));
-        }
-    }
-    if names.is_empty() {
-        destination.lease.record.previous_settings = None;
-    } else if destination.has_manifest {
-        let storage = editor.batches.environment().storage();
-        destination.original_manifest = Some(read_whole(storage, DestinationFile::Manifest)?);
-    }
-    if names != destination.lease.record.damaged {
-        destination.lease.record.damaged = names;
-        destination.lease.save_record();
-    }
-    Ok(())
-}
-
 /// Returns all parts of earlier runs if those runs could read no input. Such parts have only error
 /// rows and a guessed schema, which this run must not inherit.
 fn find_parts_without_inputs(editor: &Editor) -> VecDeque<PartName> {
-    let Destination { lease, table, damaged, .. } = &*editor.destination;
-    let earlier = table.earlier(lease.record.first_epoch);
+    let earlier = editor.destination.earlier_parts();
     // Once the Raft log records that the job has opened the table, the job has its schema.
-    if editor.orders.first_epoch.is_some()
-        || !damaged.is_empty()
-        || earlier.clone().any(Part::has_inputs)
-    {
+    if editor.orders.first_epoch.is_some() || earlier.clone().any(Part::has_inputs) {
         return VecDeque::new();
     }
     earlier.map(|part| part.file.name).collect()

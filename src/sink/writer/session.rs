@@ -15,7 +15,7 @@ use crate::table::destination::{Destination, Editor};
 use crate::table::earlier::EarlierRows;
 use crate::table::manifest;
 use crate::table::table_lease::{TABLE_LEASE_TIME, TableLease};
-use crate::table::{common_columns, count_results};
+use crate::table::common_columns;
 use crate::writer::adoption::{Adopted, adopt};
 use crate::writer::closing::Closing;
 use crate::writer::opening::Opening;
@@ -38,7 +38,7 @@ pub(crate) enum Progress {
 
 enum Phase {
     Opening(Opening),
-    Appending(Arc<EarlierRows>),
+    Adopting,
     Closing(Closing),
 }
 
@@ -64,7 +64,7 @@ impl Session {
     /// opened or closed, and so takes no parts from workers.
     pub(crate) fn staging_epoch(&self) -> Option<u32> {
         match self.phase {
-            Phase::Appending(_) => Some(self.destination.lease.epoch),
+            Phase::Adopting => Some(self.destination.lease.epoch),
             Phase::Opening(_) | Phase::Closing(_) => None,
         }
     }
@@ -73,7 +73,7 @@ impl Session {
     pub(crate) fn parts_left(&self) -> usize {
         match &self.phase {
             Phase::Opening(opening) => opening.parts_left(),
-            Phase::Appending(_) => 0,
+            Phase::Adopting => 0,
             Phase::Closing(closing) => closing.parts_left(),
         }
     }
@@ -108,25 +108,25 @@ impl Session {
         lease.record.is_confirmed |= orders.first_epoch.is_some();
         // The job may have ended while this node was cut off from the log. So the table lease is
         // left to expire while the writer waits for its confirmation.
-        let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Appending(_));
+        let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Adopting);
         let renew_at = if is_waiting { now + TABLE_LEASE_TIME } else { lease.renew(now) };
         if !lease.is_idle() {
             return Ok(Progress::Renewing);
         }
         let mut editor = Editor { destination: &mut self.destination, orders, batches };
         match &mut self.phase {
-            Phase::Opening(opening) if opening.is_done() => return Ok(self.open()),
+            Phase::Opening(opening) if opening.is_done() => return Ok(self.open(orders)),
             Phase::Opening(opening) => opening.step(&mut editor)?,
-            Phase::Appending(earlier) => {
+            Phase::Adopting => {
                 plant_early_manifest(&mut editor, pending);
-                if let Some(adopted) = adopt(&mut editor, earlier, pending)? {
+                if let Some(adopted) = adopt(&mut editor, pending)? {
                     // Reported rows are final, so the report waits until the queued changes are
                     // made.
                     self.pending_progress = Some(Progress::Adopted(adopted));
                 } else if orders.goal != Goal::Collect {
                     // An abandoned job does not wait for unreadable parts: the next run computes
                     // their rows.
-                    self.phase = Phase::Closing(Closing::new(&mut editor));
+                    self.phase = Phase::Closing(Closing::new(&editor));
                 } else if pending.is_empty() {
                     return Ok(Progress::Idle(renew_at));
                 } else {
@@ -139,23 +139,15 @@ impl Session {
     }
 
     /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept parts.
-    fn open(&mut self) -> Progress {
-        let Destination { lease, table, damaged, .. } = &mut self.destination;
+    fn open(&mut self, orders: &WriterOrders) -> Progress {
+        let lease = &self.destination.lease;
         let first_epoch = lease.record.first_epoch;
         // The run's own parts do not count, so that all of its writers report the same.
-        let parts = table.earlier(first_epoch);
-        // The baseline is the number of results against which the table's shrinking is measured. If
-        // no completed run has set it, use the current number, and save it, because a later writer
-        // may find fewer results.
-        let earlier_results = count_results(parts.clone());
-        if lease.record.settings.baseline_results.is_none() && earlier_results > 0 {
-            lease.record.settings.baseline_results = Some(earlier_results);
-            lease.save_record();
-        }
+        let parts = self.destination.earlier_parts();
         let opened = Opened {
             first_epoch,
             tag: lease.record.settings.tag(),
-            earlier_columns: common_columns(damaged.values().flatten().chain(parts)),
+            earlier_columns: common_columns(parts),
             unchanged_files: Arc::default(),
             retained_files: Vec::new(),
             claimed: Vec::new(),
@@ -163,8 +155,8 @@ impl Session {
             root_index: lease.record.settings.roots().current,
             replaced: Vec::new(),
         };
-        let earlier = Arc::new(EarlierRows::new(table, damaged, &lease.record));
-        self.phase = Phase::Appending(earlier.clone());
+        let earlier = Arc::new(EarlierRows::new(&self.destination, orders.parts.is_pruning));
+        self.phase = Phase::Adopting;
         Progress::Opened(opened, earlier)
     }
 }

@@ -125,7 +125,7 @@ pub(super) fn wait_for_parts(
         report.write_job(client, job)?;
     }
     let errors = ended.stats.errors;
-    let mut verdict = wait::check_stale(&ended, out);
+    let mut verdict = wait::check_table(&ended, out);
     if verdict.is_ok() && errors > 0 {
         verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
     }

@@ -8,7 +8,7 @@ use std::slice::Iter;
 use std::time::Duration;
 
 use dlc_protocol::parts::{
-    Identity, IdentityKind, InputState, LookupReply, LookupRequest, NamedIdentity, Verdict,
+    CHANGED_INPUT, Identity, IdentityKind, InputState, LookupReply, LookupRequest, NamedIdentity, Verdict,
 };
 use dlc_protocol::source::address::redact;
 use dlc_protocol::source::listing::{ListedFile, ListedPage, scale};
@@ -100,37 +100,56 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         if matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
             *identity = identity.with_serial(claimed.start);
         }
-        // The storage was down when this entry of a list was checked, so the entry fails now.
-        // Otherwise each task would wait for the storage's timeouts, which takes hours for a long
-        // list.
-        if let Some(reason) = &page.outage
-            && identity.kind == IdentityKind::Entry
-            && *state == InputState::Unknown
-            && identity.content == Identity::UNKNOWN
+        if let Some(reason) = reason_to_fail(identity, *state, page.outage.as_deref())
+            && file.locator.is_ok()
         {
-            file.locator = Err(reason.clone());
+            file.locator = Err(reason.into());
         }
         if let Some(reason) = state.reason_to_repeat()
             && file.locator.is_ok()
         {
             log::debug!("job {job} computes {} again: {reason}", redact(&file.key));
         }
-        // A retained input stays in the page, because its row carries its new values to the writer.
-        file.is_retained |= *state == InputState::Retained;
         *state != InputState::Unchanged
     });
-    drop_unchanged_shards(job, verdicts, page);
+    drop_unchanged_shards(job, root_index, verdicts, page);
+}
+
+/// Returns why an input gets no task, and keeps its earlier result as stale. `outage` is the error
+/// of a store that the page's entries refer to.
+fn reason_to_fail<'a>(
+    identity: &Identity,
+    state: InputState,
+    outage: Option<&'a str>,
+) -> Option<&'a str> {
+    let is_examined = identity.content != Identity::UNKNOWN;
+    match state {
+        InputState::Conflicting if is_examined => Some(CHANGED_INPUT),
+        InputState::Conflicting => Some(outage.unwrap_or("its file is missing or unreadable")),
+        // Each task would wait for the store's timeouts, which takes hours for a long list.
+        InputState::Unknown if !is_examined && identity.kind == IdentityKind::Entry => outage,
+        _ => None,
+    }
 }
 
 /// Removes the unchanged shards from `page`, and marks how the other shards must be read.
 /// `verdicts` has one verdict for each shard.
-fn drop_unchanged_shards(job: JobId, mut verdicts: Iter<Verdict>, page: &mut ListedPage) {
+fn drop_unchanged_shards(job: JobId, root_index: u64, mut verdicts: Iter<Verdict>, page: &mut ListedPage) {
     let listed_bytes = page.findings.shard_bytes();
     let mut shards = page.shard_identities.iter();
     page.findings.shards.retain_mut(|cursor| {
         let Some((verdict, shard)) = verdicts.next().zip(shards.next()) else { return true };
         if let Some(reason) = verdict.state.reason_to_repeat() {
             log::debug!("job {job} computes {} again: {reason}", shard.name);
+        }
+        // The writer treats the shard like an unreadable shard, whose results stay as stale.
+        if verdict.state == InputState::Conflicting {
+            let identity = Identity::new(IdentityKind::Unread, shard.name.as_bytes());
+            page.files.push(ListedFile {
+                identity: Some(identity.below_root(root_index)),
+                ..ListedFile::new(shard.name.clone(), Err(CHANGED_INPUT.into()))
+            });
+            return false;
         }
         // All members of a new or changed shard are computed, so they need no lookup of their own.
         cursor.needs_lookup = verdict.state == InputState::Incomplete || verdict.known_as.is_some();

@@ -138,7 +138,7 @@ impl Pages {
             Inputs::Listed(_) => {
                 self.listed(input).settled_outcome().expect("the input is settled")
             }
-            Inputs::Stored(_) => Outcome::Retained,
+            Inputs::Stored(_) => Outcome::Retired,
         };
         self.input(job, input).head.complete(outcome)
     }

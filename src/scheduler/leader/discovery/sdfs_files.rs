@@ -103,7 +103,7 @@ impl SdfsLookup {
         if state == InputState::Unchanged {
             return set_bit(&mut self.unchanged_files, index);
         }
-        if state == InputState::Retained {
+        if state == InputState::Conflicting {
             set_bit(&mut self.retained_files, index);
         }
         add_replaced(&mut self.replaced, self.remaining, claimed);

@@ -62,10 +62,9 @@ pub(super) fn settled_part(job: &Job, due: Vec<&Row>) -> Option<JobFileContent> 
     Some(file_of_rows(job, take_bytes(rows, PART_BYTES as usize)))
 }
 
-/// Wraps `rows` as a file. With a table they are deferred: the writer first compares them with
-/// the results of earlier runs.
+/// Wraps `rows` as a file. The writer of a table encodes them itself, because it knows the schema.
 fn file_of_rows(job: &Job, rows: Vec<Row>) -> JobFileContent {
-    if job.writing.is_some() { JobFileContent::Deferred(rows) } else { JobFileContent::Part(rows) }
+    if job.writing.is_some() { JobFileContent::Settled(rows) } else { JobFileContent::Part(rows) }
 }
 
 /// Returns the job's summary, if the job can end.

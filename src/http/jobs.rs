@@ -63,8 +63,8 @@ enum JobsError {
     InvalidOut,
     #[error(transparent)]
     Scheme(#[from] SchemeError),
-    #[error("limit cannot be used with out, whose table would lose all other rows: omit out")]
-    LimitedParts,
+    #[error(transparent)]
+    TableOption(TableOptionError),
     #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
     EmptyKey,
     #[error("below must be a number from 0 to 1")]
@@ -86,7 +86,7 @@ impl From<TableOptionError> for JobsError {
     fn from(error: TableOptionError) -> JobsError {
         match error {
             TableOptionError::NeedsTable(_) => JobsError::MissingOut,
-            TableOptionError::LimitedTable => JobsError::LimitedParts,
+            other => JobsError::TableOption(other),
         }
     }
 }

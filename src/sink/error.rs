@@ -87,14 +87,12 @@ pub(crate) enum WriteError {
          again to compute its rows"
     )]
     Damaged(PartName, DamagedPart),
+    /// The [`Session`](crate::writer::session::Session) turns this into [`WriteError::Storage`]
+    /// until it has ruled out an outage.
     #[error(
         "{0} cannot be read ({1}): make it readable, restore it from a backup, or delete it, and \
          run the command again to compute its rows"
     )]
-    Unreadable(PartName, Cause),
-    /// The storage has failed to read this part. The [`Session`](crate::writer::session::Session)
-    /// decides whether that is an outage, or the part is [`WriteError::Unreadable`].
-    #[error("{0} cannot be read: {1}")]
     ReadFailed(PartName, StorageError),
     #[error(
         "it has --append, which never removes a result: omit --prune, or choose another directory \
@@ -115,6 +113,16 @@ pub(crate) enum WriteError {
 }
 
 impl WriteError {
+    /// Attributes a failure to read to the part `name`, if the fault may lie with that one file.
+    pub(crate) fn in_part(self, name: PartName) -> WriteError {
+        match self {
+            WriteError::Storage(cause @ (StorageError::Denied(_) | StorageError::Faulty(_))) => {
+                WriteError::ReadFailed(name, cause)
+            }
+            other => other,
+        }
+    }
+
     /// Returns whether the step that has failed can simply be repeated.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, WriteError::Storage(cause) if cause.is_transient())
@@ -154,7 +162,7 @@ impl WriteError {
             | WriteError::Busy(_)
             | WriteError::TakenOver
             | WriteError::Damaged(..)
-            | WriteError::Unreadable(..)
+            | WriteError::ReadFailed(..)
             | WriteError::PruneAppending
             | WriteError::PartsChanged
             | WriteError::Encode(_)

@@ -134,7 +134,9 @@ impl<'a> Jobs<'a> {
         if running.iter().all(|job| job.parts.is_none()) {
             let list = &self.lists[self.run.now().millis() as usize % self.lists.len()];
             let root = self.run.dir.join("out/table").display().to_string();
-            self.submit(client, list, jobs::parts_sink(root, false, vec![TableChange::Dataset]))?;
+            let allowed_changes = vec![TableChange::Dataset];
+            let parts = PartsSpec { root, is_pruning: true, allowed_changes, ..PartsSpec::default() };
+            self.submit(client, list, jobs::parts_sink(parts))?;
         }
         Ok(())
     }

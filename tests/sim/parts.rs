@@ -107,14 +107,12 @@ pub fn add_to_plan(plan: &mut Plan, seed: u64) {
 
 fn job_spec(night: Night) -> JobSpec {
     // The name of the dataset has the number of the night.
-    let mut allowed_changes = vec![TableChange::Dataset];
-    if night.may_shrink() {
-        allowed_changes.push(TableChange::Size);
-    }
+    let allowed_changes = vec![TableChange::Dataset];
     let parts = PartsSpec {
         root: ROOT.into(),
         run: RunId(night.number.into()),
         is_appending: night.is_appending(),
+        is_pruning: night.is_pruning(),
         allowed_changes,
         ..PartsSpec::default()
     };

@@ -12,17 +12,15 @@ use crate::types::{BlobId, Term};
 const NUMBER_MAX: u32 = 1 << 30;
 
 /// A hash of the settings of a table's first run, which is in the name of each of its parts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SettingsTag(pub u64);
 
 /// The file name of a part. A name never gets other content, and older parts sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartName {
-    /// The epoch of the run's first table lease, or the current epoch if the writer has made the
-    /// part while closing the table.
+    /// The epoch of the run's first table lease.
     pub epoch: u32,
-    /// The number of the part. The parts that the log has committed come first, and then the parts
-    /// that the writer makes itself.
+    /// The number of the part, in the order in which the log has committed the parts of the run.
     pub sequence: u32,
     /// The hash of the settings of the table's first run.
     pub tag: SettingsTag,

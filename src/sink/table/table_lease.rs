@@ -92,6 +92,11 @@ impl TableLeaseRecord {
         Ok(None)
     }
 
+    /// Returns whether the run has written its complete manifest, and has ended.
+    pub(crate) fn has_completed(&self) -> bool {
+        self.table.as_ref().is_some_and(|table| table.run.is_some())
+    }
+
     /// Returns a key that orders the lease records of one run by how far the run has come.
     fn progress(&self) -> impl Ord + use<> {
         (self.table.is_some(), self.summary.is_some(), self.missing_parts.count)

@@ -136,7 +136,7 @@ impl Admission {
                     record.settings = settings.continued(orders)?;
                 }
                 check_tags(&contents.parts, &record.settings)?;
-                if let Some(unfinished) = latest.as_ref().filter(|latest| latest.summary.is_none()) {
+                if let Some(unfinished) = latest.as_ref().filter(|latest| !latest.has_completed()) {
                     record.missing_parts = unfinished.missing_parts.clone();
                 }
                 // This comes last, so that a job does not wait for the table lease only to be

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{DestinationFile, Opened, PartsSummary};
+use dlc_protocol::parts::{DestinationFile, Opened, PartName, PartsSummary};
 use dlc_protocol::types::Time;
 
+use crate::environment::StorageError;
 use crate::error::WriteError;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::storage::batches::Batches;
@@ -22,6 +23,9 @@ use crate::writer::opening::Opening;
 
 /// The pause after a part could not be read from SDFS.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A part counts as unreadable once it has failed before and after this many renewals of the table
+/// lease, which take about 30 s. An outage would stop the renewals too.
+const RENEWALS_BEFORE_UNREADABLE: u64 = 8;
 
 /// The result of one [`Session::step`].
 pub(crate) enum Progress {
@@ -49,6 +53,8 @@ pub(crate) struct Session {
     phase: Phase,
     /// The progress to report once the queued changes are durable.
     pending_progress: Option<Progress>,
+    /// The part that has last had an I/O error, and the number of renewals at its first error.
+    faulty_part: Option<(PartName, u64)>,
 }
 
 impl Session {
@@ -57,6 +63,7 @@ impl Session {
             destination: Destination::new(lease),
             phase: Phase::Opening(Opening::new()),
             pending_progress: None,
+            faulty_part: None,
         }
     }
 
@@ -81,6 +88,34 @@ impl Session {
     /// Performs one queued file operation, or queues the next operations. `pending` are the parts
     /// of `orders` that this writer has neither added to the table nor found lost.
     pub(crate) fn step(
+        &mut self,
+        now: Time,
+        orders: &WriterOrders,
+        pending: &[&PendingPart],
+        batches: Batches,
+    ) -> Result<Progress, WriteError> {
+        match self.advance(now, orders, pending, batches) {
+            Err(WriteError::ReadFailed(name, cause)) if !self.is_to_blame(name, &cause, orders) => {
+                Err(WriteError::Storage(cause))
+            }
+            result => result,
+        }
+    }
+
+    /// Records that the part `name` cannot be read, and returns whether that is the fault of the
+    /// file, rather than of the storage or of this node.
+    fn is_to_blame(&mut self, name: PartName, cause: &StorageError, orders: &WriterOrders) -> bool {
+        if !cause.is_transient() {
+            // If another writer has opened the table, only this node may lack the permission.
+            return orders.first_epoch.is_none();
+        }
+        let renewals = self.destination.lease.record.renewals;
+        self.faulty_part.take_if(|(faulty, _)| *faulty != name);
+        let (_, first_renewals) = *self.faulty_part.get_or_insert((name, renewals));
+        renewals.wrapping_sub(first_renewals) >= RENEWALS_BEFORE_UNREADABLE
+    }
+
+    fn advance(
         &mut self,
         now: Time,
         orders: &WriterOrders,
@@ -148,12 +183,9 @@ impl Session {
             first_epoch,
             tag: lease.record.settings.tag(),
             earlier_columns: common_columns(parts),
-            unchanged_files: Arc::default(),
-            retained_files: Vec::new(),
-            claimed: Vec::new(),
             earlier_format: lease.record.settings.dataset_format,
             root_index: lease.record.settings.roots().current,
-            replaced: Vec::new(),
+            ..Opened::default()
         };
         let earlier = Arc::new(EarlierRows::new(&self.destination, orders.parts.is_pruning));
         self.phase = Phase::Adopting;

@@ -67,7 +67,7 @@ fn a_part_with_a_large_index_is_opened_with_two_requests() {
 }
 
 #[test]
-fn deletions_rewrite_several_parts_at_once() {
+fn pruning_rewrites_several_parts_at_once() {
     let storage = MemoryStorage::new(CONCURRENCY);
     let mut files = loose_files();
     run(&storage, 1, files.clone());
@@ -76,8 +76,13 @@ fn deletions_rewrite_several_parts_at_once() {
         files.remove(part * PART_ROWS);
     }
     let rewritten = PARTS / 4;
-    let costs = run(&storage, 2, files);
-    assert_eq!((storage.rows().len(), storage.removed_rows().len()), (ROWS - rewritten, rewritten));
+    // The results of vanished inputs are counted without decoding any part.
+    assert_eq!(run(&storage, 2, files.clone()).part_reads, OPENING_READS);
+    assert_eq!(storage.rows().len(), ROWS);
+
+    Run::new(Coordinator::of_files(RunId(3), files).pruning()).finish(&storage);
+    let costs = storage.take_costs();
+    assert_eq!(storage.rows().len(), ROWS - rewritten);
     assert_eq!(costs.part_reads, OPENING_READS + rewritten);
     // Eight parts are rewritten together, which takes about 15 batches.
     assert!(costs.batches <= 20 * rewritten / 8, "{costs:?}");

@@ -1,177 +1,138 @@
-//! A damaged part is replaced if all its rows can be computed again. Otherwise nothing changes.
+//! A damaged or unreadable part stops a run, and a missing part is named once.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use dlc_protocol::parts::{DestinationFile, PartName, RunId, WriterActivity};
-use dlc_protocol::source::listing::ListedFile;
+use dlc_protocol::parts::{DestinationFile, PartName, RunId, RunSummary, WriterActivity};
+use dlc_protocol::types::Time;
+use serde_json::Value;
 
-use super::dataset::{Health, image, images, members};
+use super::dataset::images;
 use super::lone_writer::{Coordinator, Run};
 use super::storage::MemoryStorage;
 
 type Damage = fn(&mut Vec<u8>);
 
 const FLIPPED_FOOTER: Damage = |content| *content.iter_mut().nth_back(20).expect("a footer") ^= 1;
+const FLIPPED_INDEX: Damage = |content| content[100] ^= 1;
 const TRUNCATED: Damage = |content| content.truncate(content.len() - 20);
+const EXTENDED: Damage = |content| content.extend(content.clone());
 const ONLY_MAGIC: Damage = |content| *content = b"PAR1".to_vec();
 const ZEROED: Damage = |content| content.fill(0);
 
-#[derive(Clone, Copy, PartialEq)]
-enum Mode {
-    Mirror,
-    Append,
+fn start(id: u64, names: &str) -> Run {
+    Run::new(Coordinator::of_files(RunId(id), images(names)))
 }
 
-/// A table of two parts, of which the newer part is damaged. That part has the first three rows.
-struct Case {
-    storage: MemoryStorage,
-    damaged: PartName,
-    mode: Mode,
+/// Returns a table with two parts of three rows, and the name of its newer part.
+fn table() -> (MemoryStorage, PartName) {
+    let storage = MemoryStorage::new(2);
+    start(1, "abcdef").finish(&storage);
+    let name = storage.part_names()[1];
+    (storage, name)
 }
 
-impl Case {
-    fn new(files: Vec<ListedFile>, damage: Damage, mode: Mode) -> Case {
-        let storage = MemoryStorage::new(2);
-        Run::new(job(1, files, mode)).finish(&storage);
-        let damaged = storage.part_names()[1];
-        damage(storage.files.write().get_mut(&DestinationFile::Part(damaged)).expect("a part"));
-        Case { storage, damaged, mode }
-    }
-
-    /// Calls `check` with the end of a run over `files`, and with its storage. The run is repeated
-    /// with a takeover at each step.
-    fn run_with_takeovers(
-        &self,
-        files: &[ListedFile],
-        check: impl Fn(WriterActivity, &MemoryStorage),
-    ) {
-        for steps in 0.. {
-            let storage = self.storage.copy();
-            let mut first = Run::new(job(2, files.to_vec(), self.mode));
-            for _ in 0..steps {
-                first.coordinator.update_orders(&storage, first.staging_epoch);
-                first.step_writer(&storage);
-            }
-            if first.has_ended() {
-                return check(first.activity, &storage);
-            }
-            first.coordinator.orders.generation += 1;
-            check(Run::new(first.coordinator).finish(&storage), &storage);
-        }
-    }
-
-    fn assert_replaced(&self, files: &[ListedFile]) {
-        self.run_with_takeovers(files, |end, storage| {
-            let WriterActivity::Closed(Some(table)) = end else { panic!("{end:?}") };
-            assert_eq!(table.run.expect("the run has completed").damaged_parts, 1);
-            let mut names = Vec::from_iter(storage.rows().into_iter().map(|row| row.file));
-            names.sort();
-            assert!(names.iter().eq(files.iter().map(|file| &file.key)), "{names:?}");
-            assert!(storage.files.read().contains_key(&DestinationFile::Damaged(self.damaged)));
-        });
-    }
-
-    fn assert_refused(&self, files: &[ListedFile]) {
-        let before = data_files(&self.storage);
-        self.run_with_takeovers(files, |end, storage| {
-            let WriterActivity::Refused(reason) = end else { panic!("{end:?}") };
-            assert!(reason.contains(&self.damaged.to_string()), "{reason}");
-            assert!(data_files(storage) == before, "the table has changed");
-        });
-        // Without a takeover, the manifest is restored too.
-        let manifest =
-            |storage: &MemoryStorage| storage.files.read()[&DestinationFile::Manifest].clone();
-        let storage = self.storage.copy();
-        Run::new(job(2, files.to_vec(), self.mode)).finish(&storage);
-        assert_eq!(manifest(&storage), manifest(&self.storage));
-    }
+fn summary_of(end: WriterActivity) -> RunSummary {
+    let WriterActivity::Closed(Some(table)) = end else { panic!("{end:?}") };
+    *table.run.expect("the run has completed")
 }
 
-fn job(id: u64, files: Vec<ListedFile>, mode: Mode) -> Coordinator {
-    let mut coordinator = Coordinator::of_files(RunId(id), files);
-    coordinator.orders.parts.is_appending = mode == Mode::Append;
-    coordinator
-}
-
-/// Returns all files but the table leases and the manifest.
+/// Returns all files but the table leases.
 fn data_files(storage: &MemoryStorage) -> BTreeMap<DestinationFile, Vec<u8>> {
     let mut files = storage.files.read().clone();
-    files.retain(|file, _| {
-        !matches!(file, DestinationFile::TableLease(_) | DestinationFile::Manifest)
-    });
+    files.retain(|file, _| !matches!(file, DestinationFile::TableLease(_)));
     files
 }
 
+/// Checks that a run with a new image is refused for the part `name`, and changes nothing.
+fn assert_refused(storage: &MemoryStorage, name: PartName) {
+    let before = data_files(storage);
+    let end = start(2, "abcdefg").finish(storage);
+    let WriterActivity::Refused(reason) = end else { panic!("{end:?}") };
+    assert!(reason.contains(&name.to_string()) && reason.contains("restore"), "{reason}");
+    assert!(data_files(storage) == before, "the table has changed");
+}
+
+fn advance(run: &mut Run, storage: &MemoryStorage) {
+    run.coordinator.update_orders(storage, run.staging_epoch);
+    run.step_writer(storage);
+}
+
 #[test]
-fn the_rows_of_a_damaged_part_are_computed_again() {
-    for files in [images("abcdef"), members(6, 0)] {
-        for damage in [FLIPPED_FOOTER, TRUNCATED, ONLY_MAGIC, ZEROED] {
-            Case::new(files.clone(), damage, Mode::Mirror).assert_replaced(&files);
-        }
-        Case::new(files.clone(), FLIPPED_FOOTER, Mode::Append).assert_replaced(&files);
+fn a_damaged_part_stops_the_run_until_it_is_deleted() {
+    for damage in [FLIPPED_FOOTER, FLIPPED_INDEX, TRUNCATED, EXTENDED, ONLY_MAGIC, ZEROED] {
+        let (storage, name) = table();
+        damage(storage.files.write().get_mut(&DestinationFile::Part(name)).expect("a part"));
+        assert_refused(&storage, name);
+
+        storage.files.write().remove(&DestinationFile::Part(name));
+        let run = summary_of(start(3, "abcdef").finish(&storage));
+        assert_eq!((run.computed, run.missing_parts), (3, vec![name.to_string()]));
+        assert_eq!(summary_of(start(4, "abcdef").finish(&storage)).missing_part_count, 0);
     }
 }
 
 #[test]
-fn the_rows_of_vanished_inputs_are_needed_only_with_append() {
-    let case = |mode| Case::new(images("abcdef"), FLIPPED_FOOTER, mode);
-    case(Mode::Mirror).assert_replaced(&images("bcdefg"));
-    case(Mode::Append).assert_refused(&images("bcdefg"));
-    Case::new(members(6, 0), TRUNCATED, Mode::Append).assert_refused(&members(6, 1));
-    // The index is lost, so nothing shows whether any input has vanished.
-    Case::new(images("abcdef"), ZEROED, Mode::Append).assert_refused(&images("abcdef"));
+fn a_part_with_a_bad_sector_stops_the_run() {
+    let (storage, name) = table();
+    storage.set_faulty_part(Some(name));
+    assert_refused(&storage, name);
 }
 
 #[test]
-fn a_damaged_result_of_an_unreadable_input_fails_the_run() {
-    let case = Case::new(images("abcdef"), FLIPPED_FOOTER, Mode::Mirror);
-    case.assert_refused(&[vec![image("a", 0, Health::Denied)], images("bcdefg")].concat());
-    // An unreadable input that had no row in the damaged part does not matter.
-    case.assert_replaced(&[images("abcdef"), vec![image("g", 0, Health::Denied)]].concat());
-}
-
-#[test]
-fn a_refused_run_leaves_the_settings_as_they_were() {
-    for (damage, files) in [(ZEROED, images("abcdef")), (FLIPPED_FOOTER, images("bcdef"))] {
-        let storage = Case::new(images("abcdef"), damage, Mode::Mirror).storage;
-        let end = Run::new(job(2, files.clone(), Mode::Append)).finish(&storage);
-        assert!(matches!(end, WriterActivity::Refused(_)), "{end:?}");
-        let end = Run::new(job(3, files, Mode::Mirror)).finish(&storage);
-        assert!(matches!(end, WriterActivity::Closed(Some(_))), "{end:?}");
+fn an_outage_is_no_damage() {
+    let (storage, name) = table();
+    storage.set_faulty_part(Some(name));
+    let mut run = start(2, "abcdefg");
+    while !matches!(run.activity, WriterActivity::Stalled { .. }) {
+        advance(&mut run, &storage);
     }
+    storage.throttle(100, 0);
+    while run.now < Time(0) + Duration::from_secs(600) {
+        advance(&mut run, &storage);
+    }
+    storage.throttle(0, 0);
+    storage.set_faulty_part(None);
+    assert_eq!(summary_of(run.finish(&storage)).computed, 1);
 }
 
-/// A run is paused at each step in turn. The user then restores the part and runs the job again,
-/// and finally the first writer wakes up.
+/// The run that finds the part missing is killed at each step in turn.
 #[test]
-fn a_restored_part_neither_duplicates_nor_loses_rows() {
-    let case = Case::new(images("abcdef"), FLIPPED_FOOTER, Mode::Append);
-    let file = DestinationFile::Part(case.damaged);
-    let mut backup = case.storage.files.read()[&file].clone();
-    FLIPPED_FOOTER(&mut backup);
+fn a_missing_part_is_named_although_the_run_is_killed() {
+    let (earlier, name) = table();
+    earlier.files.write().remove(&DestinationFile::Part(name));
     for steps in 0.. {
-        let storage = case.storage.copy();
-        let mut paused = Run::new(job(2, images("abcdef"), Mode::Append));
+        let storage = earlier.copy();
+        let mut killed = start(2, "defg");
         for _ in 0..steps {
-            paused.coordinator.update_orders(&storage, paused.staging_epoch);
-            paused.step_writer(&storage);
+            advance(&mut killed, &storage);
         }
-        storage.files.write().insert(file, backup.clone());
-        Run::new(job(3, images("abcdef"), Mode::Append)).finish(&storage);
-        for _ in 0..10 {
-            paused.step_writer(&storage);
-        }
-        assert_eq!(storage.rows().len(), 6, "step {steps}");
-        if matches!(paused.activity, WriterActivity::Closed(_)) {
+        let manifest = storage.files.read()[&DestinationFile::Manifest].clone();
+        let manifest: Value = serde_json::from_slice(&manifest).expect("a manifest is JSON");
+        // The run has completed its table, and reports the part itself.
+        if manifest["computed"] == 1 {
             break;
         }
+        let run = summary_of(start(3, "defg").finish(&storage));
+        assert_eq!(run.missing_parts, [name.to_string()], "step {steps}");
     }
+}
+
+#[test]
+fn a_table_of_release_0_3_is_refused_unchanged() {
+    let (storage, _) = table();
+    let oldest = DestinationFile::Part(storage.part_names()[0]);
+    storage.files.write().get_mut(&oldest).expect("a part")[4..12].copy_from_slice(b"dlcpart3");
+    let before = storage.files.read().clone();
+    let end = start(2, "abcdefg").finish(&storage);
+    assert!(matches!(&end, WriterActivity::Refused(reason) if reason.contains("0.4")), "{end:?}");
+    assert!(*storage.files.read() == before, "the table has changed");
 }
 
 #[test]
 fn a_staged_part_with_a_damaged_footer_is_not_adopted() {
     let storage = MemoryStorage::default();
-    let mut run = Run::new(job(1, images("abc"), Mode::Mirror));
+    let mut run = start(1, "abc");
     loop {
         run.coordinator.update_orders(&storage, run.staging_epoch);
         let mut files = storage.files.write();

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
+use dlc_protocol::results::Row;
 use dlc_protocol::source::listing::{
     Cursor, CursorId, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage, Locator,
     RelativePath, Survey,
@@ -158,9 +159,8 @@ impl Night {
         self.seed % 4 == 3
     }
 
-    /// Returns whether the night's command has `--allow-change size`.
-    pub fn may_shrink(self) -> bool {
-        self.happens("may shrink", 0, 3)
+    pub fn is_pruning(self) -> bool {
+        !self.is_appending() && self.happens("prune", 0, 2)
     }
 
     fn draw(self, purpose: &str, night: u8, item: u8, bound: u64) -> u64 {
@@ -206,15 +206,23 @@ impl Night {
     }
 
     /// Returns whether the input `name` may be in a group that could not be listed completely.
-    /// Without `--append`, this also holds if the night has no inputs, because a mount may be
-    /// missing.
     pub fn is_below_unread_path(self, name: &str) -> bool {
-        let is_empty = !self.is_appending() && self.inputs().is_empty();
-        is_empty
-            || self
-                .unread_paths()
-                .iter()
-                .any(|group| self.shape() == Shape::List || name.starts_with(group))
+        let unread_paths = self.unread_paths();
+        unread_paths.iter().any(|group| self.shape() == Shape::List || name.starts_with(group))
+    }
+
+    /// Returns whether `--append` forbids computing the shard of the member `name`, because `rows`
+    /// has results of another revision of that shard.
+    pub fn is_in_changed_shard(self, name: &str, rows: &[Row]) -> bool {
+        if !self.is_appending() || self.shape() != Shape::Shards {
+            return false;
+        }
+        let mut groups = 0..SLOTS / GROUP_SLOTS;
+        let group = groups.find(|group| name.starts_with(&group_name(*group))).expect("a shard");
+        let shard = self.shard_identity(group);
+        let results = rows.iter().filter(|row| !row.outcome.is_error());
+        let mut identities = results.filter_map(|row| row.identity);
+        identities.any(|old| old.key == shard.key && old.revision != shard.revision)
     }
 
     fn health(self, file: u8, revision: i64) -> Health {

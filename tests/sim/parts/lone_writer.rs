@@ -7,11 +7,11 @@ use std::time::Duration;
 use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Identity, Opened, PartsSpec, RunId, SourceColumns, WriterActivity};
+use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity, Opened, PartsSpec, RunId, SourceColumns, WriterActivity};
 use dlc_protocol::results::{PartKind, Row};
 use dlc_protocol::scheduler::held::{PartFormat, PartOrder, PartTarget, StagingArea, TableFormat};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::source::listing::{ListedFile, ListedPage};
+use dlc_protocol::source::listing::{Cursor, ListedFile, ListedPage};
 use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
 use dlc_scheduler::leader::apply_verdicts;
@@ -61,7 +61,6 @@ impl Coordinator {
             job: JobId(0),
             generation: 1,
             parts: spec.parts().expect("it writes parts").clone(),
-            sdfs_prefix: String::new(),
             format: Format::of(&spec.dataset),
             spec,
             columns: SourceColumns::default(),
@@ -92,20 +91,22 @@ impl Coordinator {
         coordinator
     }
 
+    /// Gives the job `--prune`.
+    pub fn pruning(mut self) -> Coordinator {
+        self.orders.parts.is_pruning = true;
+        self
+    }
+
     fn compute(&mut self, opened: &Opened, earlier: &EarlierRows) {
-        let files = self.files.clone();
-        let inputs = Vec::from_iter(files.iter().filter_map(ListedFile::named_identity));
-        let verdicts = earlier.lookup(&inputs, &Default::default());
-        let mut page = ListedPage { files, ..ListedPage::default() };
-        apply_verdicts(JobId(0), opened.root_index, &verdicts, &mut page);
+        let page = look_up(self.files.clone(), opened, earlier);
         let rows =
             Vec::from_iter((0..).zip(page.files).map(|(index, file)| row(opened, index, file)));
         self.counts.rows = rows.len() as u64;
         self.counts.unchanged = page.findings.unchanged;
         self.counts.claimed = page.findings.claimed.into_iter().collect();
-        let (deferred, held): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(is_deferred);
+        let (settled, held): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(is_settled);
         self.unwritten =
-            deferred.chunks(PART_ROWS).chain(held.chunks(PART_ROWS)).map(Vec::from).collect();
+            settled.chunks(PART_ROWS).chain(held.chunks(PART_ROWS)).map(Vec::from).collect();
     }
 
     /// Commits the next part unless one is pending, or else completes the job.
@@ -127,9 +128,9 @@ impl Coordinator {
         let order = self.part_order(sequence, area.clone());
         let mut blob =
             Blob { id: order.id, name: order.name.clone(), bytes: 0, digest: Digest::of(b"") };
-        let mut kind = PartKind::Deferred;
+        let mut kind = PartKind::Settled;
         let mut content = rows.to_stored();
-        if !is_deferred(&rows[0]) {
+        if !is_settled(&rows[0]) {
             kind = PartKind::Stored;
             content =
                 encode_part(&PlainEncoder, &order.format, rows).expect("any row can be encoded");
@@ -162,6 +163,43 @@ impl Coordinator {
     }
 }
 
+/// Looks up the shards of `files`, and then the other inputs and the members of the shards that
+/// must be read, as the pages of a real listing do.
+fn look_up(mut files: Vec<ListedFile>, opened: &Opened, earlier: &EarlierRows) -> ListedPage {
+    let mut root = ListedPage::default();
+    for file in &files {
+        let Some(member) = file.identity.filter(|identity| identity.kind.is_member()) else {
+            continue;
+        };
+        let identity = member.member(IdentityKind::Shard, 0);
+        let name = shard_name(file).to_string();
+        if root.shard_identities.last().is_none_or(|last| last.name != name) {
+            root.findings.shards.push(Cursor::at(name.as_bytes().into()));
+            root.shard_identities.push(NamedIdentity { identity, name });
+        }
+    }
+    let verdicts = earlier.lookup(&root.shard_identities, &Default::default());
+    apply_verdicts(JobId(0), opened.root_index, &verdicts, &mut root);
+    files.retain(|file| {
+        let name = shard_name(file);
+        let is_in_shard = root.shard_identities.iter().any(|shard| shard.name == name);
+        !is_in_shard || root.findings.shards.iter().any(|read| *read.position == *name.as_bytes())
+    });
+
+    let inputs = Vec::from_iter(files.iter().filter_map(ListedFile::named_identity));
+    let verdicts = earlier.lookup(&inputs, &Default::default());
+    let mut page = ListedPage { files, ..ListedPage::default() };
+    apply_verdicts(JobId(0), opened.root_index, &verdicts, &mut page);
+    page.files.extend(root.files);
+    page.findings.unchanged += root.findings.unchanged;
+    page.findings.claimed.extend(root.findings.claimed);
+    page
+}
+
+fn shard_name(file: &ListedFile) -> &str {
+    file.key.split('/').next().expect("a split has an element")
+}
+
 fn stage(mut staging: Staging, storage: &MemoryStorage) -> Option<(UploadedFile, PartKind)> {
     loop {
         if let Some(staged) = staging.step(storage).ok()? {
@@ -170,8 +208,8 @@ fn stage(mut staging: Staging, storage: &MemoryStorage) -> Option<(UploadedFile,
     }
 }
 
-fn is_deferred(row: &Row) -> bool {
-    matches!(row.outcome, Outcome::Retained | Outcome::Unavailable(_))
+fn is_settled(row: &Row) -> bool {
+    matches!(row.outcome, Outcome::Unavailable(_))
 }
 
 fn row(opened: &Opened, index: u32, file: ListedFile) -> Row {

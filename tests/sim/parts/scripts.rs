@@ -17,8 +17,8 @@ const STEPS_MAX: usize = 1_000;
 /// A command of a script. The output of a command in parentheses is left out.
 #[derive(goldenscript::Command)]
 enum Command {
-    /// `submit NAMES [edited=NAMES] [denied=NAMES] [damaged=NAMES]` starts a job. Each letter is
-    /// an image. The images in the options have a new revision.
+    /// `submit NAMES [edited=NAMES] [denied=NAMES] [damaged=NAMES] [option=prune|append]` starts a
+    /// job. Each letter is an image. The images after `NAMES` have a new revision.
     Submit {
         names: String,
         #[arg(key, optional)]
@@ -27,6 +27,8 @@ enum Command {
         denied: String,
         #[arg(key, optional)]
         damaged: String,
+        #[arg(key, optional)]
+        option: String,
     },
     /// `run` runs the job to its end, and prints the counts in its manifest.
     Run,
@@ -58,7 +60,7 @@ impl goldenscript::Runner for Script {
         _: &goldenscript::Context,
     ) -> Result<String, Box<dyn Error>> {
         match command {
-            Command::Submit { names, edited, denied, damaged } => {
+            Command::Submit { names, edited, denied, damaged, option } => {
                 let mut files = images(names);
                 for (names, health) in
                     [(edited, Health::Good), (denied, Health::Denied), (damaged, Health::Bad)]
@@ -66,7 +68,10 @@ impl goldenscript::Runner for Script {
                     files.extend(names.chars().map(|name| image(&name.to_string(), 1, health)));
                 }
                 self.run_count += 1;
-                self.runs.push(Run::new(Coordinator::of_files(RunId(self.run_count), files)));
+                let mut coordinator = Coordinator::of_files(RunId(self.run_count), files);
+                coordinator.orders.parts.is_pruning = option == "prune";
+                coordinator.orders.parts.is_appending = option == "append";
+                self.runs.push(Run::new(coordinator));
             }
             Command::Run => {
                 let run = self.runs.pop().ok_or("no job runs")?;
@@ -132,7 +137,7 @@ impl Script {
         let files = self.storage.files.read();
         let manifest: Value =
             serde_json::from_slice(&files[&DestinationFile::Manifest]).expect("a manifest is JSON");
-        let counts = ["rows", "computed", "unchanged", "stale", "removed"]
+        let counts = ["rows", "computed", "unchanged", "stale", "vanished", "removed"]
             .map(|name| format!("{} {name}", manifest[name]));
         self.text += &format!("    the manifest says: {}\n", counts.join(", "));
     }

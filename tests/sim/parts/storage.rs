@@ -54,6 +54,8 @@ struct Throttle {
 struct Journal {
     mishap: Mishap,
     throttle: Option<Throttle>,
+    /// The part whose reads fail with an I/O error.
+    faulty_part: Option<PartName>,
     changes: Vec<String>,
     /// The digest of each part that has ever been written or deleted.
     digests: BTreeMap<DestinationFile, Digest>,
@@ -120,6 +122,11 @@ impl MemoryStorage {
         self.journal.lock().throttle = Some(Throttle { percent, rng: Rng::new(seed) });
     }
 
+    /// Makes all reads of this part fail with an I/O error, or of no part.
+    pub fn set_faulty_part(&self, name: Option<PartName>) {
+        self.journal.lock().faulty_part = name;
+    }
+
     /// Describes the changes since the previous call.
     pub fn take_change(&self) -> Option<String> {
         let changes = std::mem::take(&mut self.journal.lock().changes);
@@ -179,13 +186,6 @@ impl MemoryStorage {
         self.files.read().keys().any(|file| file.to_string().starts_with("_staged"))
     }
 
-    pub fn removed_rows(&self) -> Vec<Row> {
-        let files = self.files.read();
-        let parts =
-            files.iter().filter(|(file, _)| matches!(file, DestinationFile::Removed { .. }));
-        parts.flat_map(|(_, content)| decode_rows(content)).collect()
-    }
-
     /// Applies a `change` whose only lasting effect is on the file `target`.
     fn change(
         &self,
@@ -238,6 +238,9 @@ impl Storage for MemoryStorage {
     fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError> {
         let mut journal = self.journal.lock();
         journal.costs.part_reads += usize::from(matches!(file, DestinationFile::Part(_)));
+        if journal.faulty_part.map(DestinationFile::Part) == Some(file) {
+            return Err(StorageError::Faulty("Input/output error".into()));
+        }
         journal.admit()?;
         let files = self.files.read();
         let content = files.get(&file).ok_or(StorageError::Missing)?;
@@ -307,10 +310,6 @@ impl Environment for MemoryEnvironment<'_> {
 
     fn decode(&self, _: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
         Ok(decode_rows(file))
-    }
-
-    fn is_footer(&self, _: &[u8], _: u64) -> bool {
-        unreachable!("the simulator has no parts of release 0.3")
     }
 
     /// Runs the tasks in reverse, to show that the writer does not rely on their order.

@@ -171,14 +171,18 @@ fn check_surplus(night: Night, rows: &[Row]) -> Result<(), String> {
         night.shape() == Shape::Shards && !night.inputs().iter().all(Input::is_readable);
     let must_prune = may_prune(night) && !has_unreadable_member;
     let unread_paths = night.unread_paths();
-    for row in rows {
-        let name = &row.file;
-        let may_be_earlier = night.is_appending() || is_result(&row) && !must_prune;
-        let nights = if may_be_earlier { &nights[..] } else { &nights[..1] };
+    let most = |name: &String, nights: &[BTreeMap<String, (Input, usize)>]| {
         let most = nights.iter().filter_map(|inputs| Some(inputs.get(name)?.1)).max();
+        most.unwrap_or(unread_paths.contains(name).into())
+    };
+    for name in rows.iter().map(|row| &row.file) {
         let count = named(rows, name).count();
-        if count > most.unwrap_or(unread_paths.contains(name).into()) {
+        if count > most(name, if must_prune { &nights[..1] } else { &nights }) {
             return Err(format!("{name} has {count} rows in {night:?}"));
+        }
+        let errors = count - named(rows, name).filter(is_result).count();
+        if errors > most(name, &nights[..1]) && !night.is_appending() {
+            return Err(format!("{name} has {errors} error rows in {night:?}"));
         }
     }
     Ok(())

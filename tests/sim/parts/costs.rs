@@ -80,6 +80,7 @@ fn pruning_rewrites_several_parts_at_once() {
     assert_eq!(run(&storage, 2, files.clone()).part_reads, OPENING_READS);
     assert_eq!(storage.rows().len(), ROWS);
 
+    storage.take_costs();
     Run::new(Coordinator::of_files(RunId(3), files).pruning()).finish(&storage);
     let costs = storage.take_costs();
     assert_eq!(storage.rows().len(), ROWS - rewritten);

@@ -145,6 +145,7 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::Undecodable(_)
             | Refusal::NoColumns(_)
             | Refusal::NotWritable(_)
+            | Refusal::TableOfUpload(_)
             | Refusal::CoordinatorOnly => ErrorKind::InvalidInput,
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }

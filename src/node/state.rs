@@ -404,25 +404,16 @@ impl ReplicatedState {
     }
 
     /// Applies an event of the writer of `job`, and deletes from SDFS the parts and pages that the
-    /// job no longer needs. Opening the table may remove unchanged files from the job's inputs, and
-    /// those files are unpinned.
+    /// job no longer needs.
     fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
         let parts = |jobs: &Jobs| -> BTreeSet<FileName> {
             let parts = jobs.job(job).into_iter().flat_map(|job| job.parts.values());
             let stored = parts.filter(|part| part.kind.is_in_sdfs());
             stored.map(|part| part.file.blob.name.clone()).collect()
         };
-        let pinned = |jobs: &Jobs| match event {
-            WriterEvent::Opened(_) => Vec::from_iter(jobs.pinned_blobs(job)),
-            _ => Vec::new(),
-        };
         let parts_before = parts(&self.jobs);
-        let pinned_before = pinned(&self.jobs);
         let finished_pages = self.jobs.apply_writer_event(job, generation, event);
         self.delete_pages(&finished_pages);
-        // Pinning comes first, because a deleted file vanishes with its last pin.
-        self.catalog.pin(&pinned(&self.jobs));
-        self.catalog.unpin(&pinned_before);
         let written = &parts_before - &parts(&self.jobs);
         self.catalog.apply(&CatalogCommand::Delete(written.into_iter().collect()));
     }

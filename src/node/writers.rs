@@ -11,7 +11,6 @@ use dlc_protocol::parts::{
 use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::scheduler::SchedulerMessage;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::{JobId, ServerId, Time};
 use dlc_scheduler::state::{Job, Writing};
 use dlc_sink::{Completion, EarlierRows, Goal, PendingPart, WriterOrders, WriterReport};
@@ -170,15 +169,17 @@ impl WriterRecord {
     /// Answers a lookup, once this node has applied the log entries of all preceding pages.
     fn answer(&mut self, ctx: &mut Context) {
         let job = self.orders.job;
-        let Some(inputs) = ctx.state.jobs.job(job).map(|job| &job.inputs) else { return };
+        let Some(listing) = ctx.state.jobs.job(job).and_then(|job| job.inputs.listing()) else {
+            return;
+        };
         let Some(earlier) = &self.earlier else { return };
         // The answer depends on which earlier rows the preceding pages have matched. So a request
         // waits while this node's log is behind, and is dropped if its page is committed already.
-        let page_count = inputs.listing().map_or(0, |listing| listing.page_count);
+        let page_count = listing.page_count;
         let due = self.lookup.take_if(|(_, request)| request.page_number <= page_count);
         let Some((to, request)) = due else { return };
         if request.page_number == page_count {
-            let verdicts = earlier.lookup(&request.inputs, inputs.claimed());
+            let verdicts = earlier.lookup(&request.inputs, &listing.claimed);
             let reply = LookupReply { job, request: request.digest(), verdicts };
             ctx.send(to, PeerMessage::Scheduler(SchedulerMessage::LookupReply(reply)));
         }
@@ -191,7 +192,8 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     if writing.writer.as_ref() != Some(&ctx.me.node) {
         return None;
     }
-    let listing = job.inputs.listing();
+    // A job of release 0.4 over SDFS files gets no writer, and the coordinator fails it.
+    let listing = job.inputs.listing()?;
     let goal = if job.cancelled && !job.has_unsealed_rows() {
         // A cancelled job gets here only once all its computed rows are in parts.
         Goal::Abandon
@@ -203,7 +205,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     } else {
         Goal::Complete(Completion {
             rows: job.row_count,
-            claimed: job.inputs.claimed().clone(),
+            claimed: listing.claimed.clone(),
             unchanged: writing.unchanged,
             skipped: job.skipped().total(),
         })
@@ -213,10 +215,9 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
         generation: writing.generation,
         spec: job.spec.clone(),
         parts: job.spec.parts()?.clone(),
-        sdfs_prefix: job.inputs.stored().map(|list| list.prefix.clone()).unwrap_or_default(),
-        format: listing.map_or(Format::Images, |listing| listing.source.selection.format()),
+        format: listing.source.selection.format(),
         columns: SourceColumns {
-            input: listing.and_then(|listing| listing.source.selection.column.clone()),
+            input: listing.source.selection.column.clone(),
             kept: job.spec.output.kept.clone(),
         },
         first_epoch: writing.first_epoch,

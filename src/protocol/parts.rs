@@ -103,9 +103,8 @@ impl fmt::Display for RunId {
     }
 }
 
-/// What a writer has found in a destination that it has accepted. The leader adds the fields about
-/// SDFS files, which it looks up.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// What a writer has found in a destination that it has accepted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
     /// The epoch of the run's first table lease. The files of earlier runs have lower epochs.
     pub first_epoch: u32,
@@ -114,30 +113,33 @@ pub struct Opened {
     pub tag: SettingsTag,
     /// The input column and the kept columns of the parts of earlier runs, if there are such parts.
     pub earlier_columns: Option<SourceColumns>,
-    /// For a job over SDFS files, a bitmap of the files whose earlier row is up to date.
-    #[serde(with = "crate::encoding::bytes")]
-    pub unchanged_files: Arc<[u8]>,
-    /// For a job over SDFS files, a bitmap of the files of which only the true label has changed.
-    pub retained_files: Vec<u8>,
-    /// For a job over SDFS files, the serials of the earlier rows that belong to its files.
-    pub claimed: Vec<Range<u64>>,
+    /// Empty, except in a log entry of release 0.4.
+    pub retired_lookup: RetiredLookup,
     /// The format in which earlier runs have read the same dataset. It keeps a stray file from
     /// changing which files of a directory are inputs.
     pub earlier_format: Option<Format>,
     /// The index of the run's root among the table's roots. See [`Identity::root_index`].
     pub root_index: u64,
-    /// For a job over SDFS files, the earlier rows that its new rows replace, in input order.
-    pub replaced: Vec<ReplacedRows>,
+    /// A placeholder for a field of release 0.4, which nothing reads.
+    pub retired_replacements: Vec<(Range<u32>, u64)>,
 }
 
-/// A range of inputs whose new rows replace rows of an earlier run. The replaced rows have
-/// consecutive serials.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplacedRows {
-    /// The indexes that the inputs have once the unchanged files are left out.
-    pub inputs: Range<u32>,
-    /// The serial of the first input's row.
-    pub first_serial: u64,
+/// What release 0.4 has looked up in a table about a job's SDFS files. Such a job is now refused,
+/// but its log entries must still replay.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetiredLookup {
+    /// A bitmap of the files that the job has left out.
+    #[serde(with = "crate::encoding::bytes")]
+    unchanged_files: Arc<[u8]>,
+    retained_files: Vec<u8>,
+    claimed: Vec<Range<u64>>,
+}
+
+impl RetiredLookup {
+    /// Returns the number of files that the job has left out, because they had rows.
+    pub fn unchanged_count(&self) -> u64 {
+        self.unchanged_files.iter().map(|byte| u64::from(byte.count_ones())).sum()
+    }
 }
 
 /// The columns of a dataset that a run reads, as its listing has resolved them. Later runs use the
@@ -356,7 +358,7 @@ pub struct LookupRequest {
     /// needs it: it is part of the digest, so a late reply of a replaced writer is ignored.
     pub first_epoch: u32,
     /// The number of pages that the job has listed before. The reply depends on the rows that are
-    /// already matched with the inputs of those pages. SDFS files are not listed, so they have 0.
+    /// already matched with the inputs of those pages.
     pub page_number: u64,
     /// The inputs of the page, and then its shards.
     pub inputs: Vec<NamedIdentity>,

@@ -32,12 +32,18 @@ pub enum StorageError {
     /// effect.
     #[error(transparent)]
     Unavailable(Cause),
+    /// A disk has reported an I/O error, which may concern only this file, or may pass.
+    #[error(transparent)]
+    Faulty(Cause),
 }
 
 impl StorageError {
     /// Returns whether the same access may succeed later, although nobody has repaired anything.
     pub fn is_transient(&self) -> bool {
-        matches!(self, StorageError::Throttled(_) | StorageError::Unavailable(_))
+        matches!(
+            self,
+            StorageError::Throttled(_) | StorageError::Unavailable(_) | StorageError::Faulty(_)
+        )
     }
 }
 

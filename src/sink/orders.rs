@@ -22,8 +22,6 @@ pub struct WriterOrders {
     pub spec: JobSpec,
     /// The destination, and the settings that are compared with those of earlier runs there.
     pub parts: PartsSpec,
-    /// For a job over SDFS files, the start of their names that the column `file` omits.
-    pub sdfs_prefix: String,
     /// The format of the job's dataset, as far as the listing knows.
     pub format: Format,
     /// The input column and the kept columns, as far as the job's listing has resolved them.

@@ -3,7 +3,6 @@
 pub(crate) mod recipe;
 pub(crate) mod roots;
 
-use dlc_protocol::job::SourceSpec;
 use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
 use dlc_protocol::source::selection::{Format, join_glob, literal_start, split_root};
 use serde::{Deserialize, Serialize};
@@ -87,12 +86,6 @@ impl Settings {
         self.change_recipe(Recipe::new(spec, parts), parts)?;
 
         let (root, dataset) = normalize(orders);
-        // For an upload or an SDFS pattern, release 0.2 has recorded the whole dataset as the root.
-        if spec.source != SourceSpec::Share
-            && let Some(known) = self.roots.iter_mut().find(|known| **known == dataset)
-        {
-            known.clone_from(&root);
-        }
         // Release 0.2 may also have recorded the previous run's dataset, including its glob, as the
         // root. Reduce that root to its directory.
         if let Some((directory, Some(glob))) = split_root(&self.dataset)
@@ -175,20 +168,11 @@ impl Settings {
 /// compared.
 fn normalize(orders: &WriterOrders) -> (String, String) {
     let spec = &orders.spec;
-    let name = spec.dataset.trim_end_matches('/').to_string();
-    match (&spec.source, split_root(&spec.dataset)) {
+    match split_root(&spec.dataset).expect("the dataset of a table is read in place") {
         // Standard input is the same dataset in every working directory.
-        (SourceSpec::Share, Some((_, Some(list))))
-            if spec.uploaded.is_some() && list.starts_with("stdin.") =>
-        {
+        (_, Some(list)) if spec.uploaded.is_some() && list.starts_with("stdin.") => {
             ("-".into(), "-".into())
         }
-        (SourceSpec::Share, Some((root, glob))) => {
-            (root.clone(), join_glob(&root, glob.as_deref()))
-        }
-        // The rows of a temporary upload have the names that its images have on the client.
-        (SourceSpec::Temporary(_), Some((root, _))) => (root, name),
-        (SourceSpec::Sdfs, _) => (orders.sdfs_prefix.trim_end_matches('/').into(), name),
-        (_, None) => (name.clone(), name),
+        (root, glob) => (root.clone(), join_glob(&root, glob.as_deref())),
     }
 }

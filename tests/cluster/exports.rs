@@ -392,14 +392,18 @@ fn a_standing_cluster_never_runs_old_weights_silently() {
 fn a_table_keeps_its_commit_until_the_model_may_change() {
     let mut fixture = Fixture::new("logits");
     let table = fixture.path("table");
-    fixture.cluster.start_with("n2", &["--join", "--writable", table.to_str().unwrap()]).unwrap();
+    let bars = fixture.path("bars");
+    let [share, writable] = [&bars, &table].map(|path| path.to_str().unwrap());
+    fixture
+        .cluster
+        .start_with("n2", &["--join", "--share", share, "--writable", writable])
+        .unwrap();
     fixture.cluster.wait_for_members(2);
     wait_until("a node may write", TIMEOUT, || {
         let mut client = Client::new(fixture.cluster.nodes["n1"].addr, test_support::keyring());
         dlc_client::jobs::find_writers(&mut client, table.to_str().unwrap()).is_ok()
     });
     let hub = serve_hub(fixture.path("hub"));
-    assert!(fixture.command(&["upload_data", "bars"], &hub).output().unwrap().status.success());
     let change = ["--allow-change", "model"];
     for (newest, options, recorded) in [("a", &[][..], "a"), ("b", &[], "a"), ("b", &change, "b")] {
         fixture.write("hub/COMMIT", newest.repeat(40));

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::UNIX_EPOCH;
 
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::RowAccessor as _;
@@ -238,9 +237,10 @@ fn a_full_destination_makes_the_job_wait_and_links_lead_nowhere() {
     fs::create_dir(dir.join("elsewhere")).unwrap();
     symlink("../elsewhere", dir.join("out/link")).unwrap();
     let mut cluster = Cluster::without_models(dir);
-    cluster.start_with("n1", &["--join", "--writable", disk.path().to_str().unwrap()]).unwrap();
+    let photos = dir.join("photos");
+    let [share, writable] = [&photos, disk.path()].map(|path| path.to_str().unwrap());
+    cluster.start_with("n1", &["--join", "--share", share, "--writable", writable]).unwrap();
     cluster.wait_for_members(1);
-    cluster.ok("n1", &["upload_data", "photos"]);
     let refusal = |out| cluster.refused("n1", &infer("photos", out, &["--detach"]));
     assert!(refusal("elsewhere/").contains("--writable"));
     assert!(refusal("out/link/table/").contains("outside the writable"));
@@ -248,8 +248,6 @@ fn a_full_destination_makes_the_job_wait_and_links_lead_nowhere() {
     assert_eq!(counts(&cluster.ok("n1", &infer("photos", "out/table/", &[]))), [20, 20, 0, 0]);
 
     fs::write(dir.join("photos/1.png"), png(1)).unwrap();
-    File::open(dir.join("photos/2.png")).unwrap().set_modified(UNIX_EPOCH).unwrap();
-    cluster.ok("n1", &["upload_data", "photos"]);
     disk.fill();
     let output = cluster.dlc("n1", &infer("photos", "out/table/", &["--detach"]));
     assert!(output.status == 0 && output.stderr.contains("its disk is full"), "{output:?}");

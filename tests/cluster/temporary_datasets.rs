@@ -5,10 +5,16 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
 
+use dlc_client::{Client, ClientError, jobs};
+use dlc_protocol::client::Refusal;
+use dlc_protocol::job::{JobSpec, SinkSpec};
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::parts::PartsSpec;
 use dlc_protocol::source::datasets::TEMPORARY_TTL;
+use dlc_protocol::types::{Digest, ModelName};
 use image::{Rgb, RgbImage};
 use test_support::onnx::columns;
-use test_support::{Cluster, TIMEOUT, dlc_command, wait_until};
+use test_support::{Cluster, TIMEOUT, dlc_command, keyring, wait_until};
 
 /// Starts a node that shares `shared`. The directory `local` has the same files.
 fn start(dir: &Path) -> Cluster {
@@ -83,6 +89,27 @@ fn uploaded_images_get_the_rows_that_they_get_in_place() {
         assert!(large.contains(advice), "{large}");
     }
     assert!(!has_upload(&cluster));
+}
+
+#[test]
+fn the_command_and_the_coordinator_refuse_a_table_of_uploaded_images() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start(dir.path());
+    cluster.ok("n1", &["upload_data", "local/1", "--name", "stored"]);
+    let root = dir.path().join("shared/table").display().to_string();
+    let mut client = Client::new(cluster.nodes["n1"].addr, keyring());
+    for dataset in ["stored", "stored/*.png"] {
+        let refusal =
+            cluster.refused("n1", &["infer", "net.onnx", dataset, "--out", "shared/table/"]);
+        assert!(refusal.contains("is uploaded") && refusal.contains("--share"), "{refusal}");
+
+        let model = ModelKey::new(ModelName::new("net").unwrap(), Digest::of(b""));
+        let sink = SinkSpec::Parts(PartsSpec { root: root.clone(), ..PartsSpec::default() }.into());
+        let spec = JobSpec { sink, ..JobSpec::new(model, dataset) };
+        let refusal = jobs::submit(&mut client, spec).unwrap_err();
+        assert!(matches!(refusal, ClientError::Refused(Refusal::TableOfUpload(_))), "{refusal}");
+    }
+    assert!(!Path::new(&root).exists());
 }
 
 #[test]

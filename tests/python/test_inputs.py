@@ -187,6 +187,8 @@ def test_out_may_be_a_single_file():
     assert pd.read_csv("rows.csv")["label"].to_list() == LABELS
     with pytest.raises(dlc.InvalidInputError, match="write_parquet"):
         dlc.Cluster().submit("colors.onnx", "photos", out="rows.parquet")
+    with pytest.raises(dlc.InvalidInputError, match="which encoded images lack"):
+        dlc.Cluster().submit("colors.onnx", [Path(PATHS[0]).read_bytes()], out="table/")
     with pytest.raises(dlc.InvalidInputError, match="cannot write the format of rows.tsv"):
         dlc.infer("colors.onnx", "photos", out="rows.tsv")
 

@@ -87,14 +87,6 @@ def test_appending_gives_the_members_of_a_shard_one_row_each():
     assert [numbers(), numbers("table/_removed")] == [[2, 3], [1]]
 
 
-def test_appending_gives_a_file_in_sdfs_one_row_whichever_pattern_names_it(node):
-    write_images("images", 1, 2)
-    command("--node", node, "upload_data", "images", "--name", "stored")
-    for dataset in ["stored/0*.png", "stored", "stored/*.png"]:
-        run(dataset, "--append", node=node, out="tables/t/")
-    assert numbers("tables/t") == [1, 2]
-
-
 @pytest.mark.parametrize(
     "count, deleted, is_protected",
     [(20, 10, False), (20, 11, True), (120, 12, False), (120, 13, True)],
@@ -212,18 +204,6 @@ def test_a_gap_in_a_range_keeps_the_rows_that_it_may_match():
     shutil.rmtree("days/02-camera")
     assert "1 stale row" in run("days/{01..10}-*/*.png", status=3)
     assert numbers() == [1, 2, 10]
-
-
-def test_an_uploaded_dataset_loses_rows_and_changes_labels_without_inference(node):
-    write_images("images", 1, 2, 3)
-    command("--node", node, "upload_data", "images")
-    run("images", node=node, out="tables/t/")
-    Path("images/0.png").unlink()
-    Path("images/labels.csv").write_text("file,label\n2.png,cat\n")
-    command("--node", node, "upload_data", "images")
-    counts = run("images", node=node, out="tables/t/")
-    assert [counts[name] for name in ["computed", "unchanged", "removed"]] == [0, 2, 1]
-    assert [numbers("tables/t"), numbers("tables/t/_removed")] == [[2, 3], [1]]
 
 
 def test_python_warns_of_stale_and_removed_rows():

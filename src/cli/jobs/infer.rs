@@ -296,6 +296,10 @@ fn prepare(
     if (column.is_some() || !keep.is_empty()) && !is_path {
         return Err(ClientError::Refused(Refusal::NoColumns(dataset.name)).into());
     }
+    // The coordinator would refuse this too, but only after a slow export of the model.
+    if out.is_some() && !is_path {
+        return Err(ClientError::Refused(Refusal::TableOfUpload(dataset.name)).into());
+    }
     request.dataset = dataset.name;
     let model = jobs::find_model(client, &request)?;
     let mut job = request.prepare(client, &model, labels)?;

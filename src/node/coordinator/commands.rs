@@ -17,6 +17,7 @@ use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
 use dlc_protocol::source::address::normalize_root;
 use dlc_protocol::source::datasets::DatasetCommand;
+use dlc_protocol::source::selection::split_root;
 use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
 use dlc_protocol::{FRAME_MAX, failpoints};
 use dlc_raft::ReadId;
@@ -257,6 +258,7 @@ impl Coordinator {
             }
             Change::Job(Submit { spec, .. }) => {
                 check_job(spec)?;
+                check_source_of_table(ctx, spec)?;
                 // If a new coordinator cannot tell yet which nodes may write the table, the job
                 // waits and says why.
                 spec.parts().map_or(Ok(()), |parts| self.find_writers(ctx, &parts.root).map(drop))
@@ -395,6 +397,20 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
         Some(name) => Err(Refusal::Reserved(name.clone())),
         None => Ok(()),
     }
+}
+
+/// Refuses a table of SDFS files. This is not left to the log, whose entries of release 0.4 must
+/// keep their effect.
+fn check_source_of_table(ctx: &Context, spec: &JobSpec) -> Result<(), Refusal> {
+    let is_read_in_place = spec.source == SourceSpec::Share && split_root(&spec.dataset).is_some();
+    if spec.parts().is_none() || is_read_in_place {
+        return Ok(());
+    }
+    // A dataset that is not in SDFS either has a better refusal.
+    if spec.temporary_dataset().is_none() {
+        ctx.state.resolve_inputs(&spec.dataset)?;
+    }
+    Err(Refusal::TableOfUpload(spec.dataset.clone()))
 }
 
 fn check_job(spec: &JobSpec) -> Result<(), Refusal> {

@@ -161,8 +161,8 @@ pub enum Refusal {
     NoInputs(PatternError),
     /// The dataset is an absolute path or an S3 address, but neither in a share nor in SDFS.
     #[error(
-        "no live node shares {0}: start the nodes that can read it with `--share {share}`, or store it \
-         with `upload_data`",
+        "no live node shares {0}: start the nodes that can read it with `--share {share}`. A job \
+         without --out DIR/ can also read a copy that you store with `upload_data`",
         share = if is_in_bucket(.0) { "s3://BUCKET/PREFIX" } else { "DIR" }
     )]
     NotShared(String),
@@ -264,6 +264,13 @@ pub enum Refusal {
         path = if is_in_bucket(.0) { "s3://BUCKET/PREFIX" } else { "DIR" }
     )]
     NotWritable(String),
+    /// A job with `--out DIR/` names this dataset, which is in SDFS.
+    #[error(
+        "--out DIR/ needs images that the nodes read in place, but {0} is uploaded: put the images \
+         in a directory or a bucket that the nodes have as `--share`, or write a single file with \
+         --out NAME.parquet"
+    )]
+    TableOfUpload(String),
     /// An unfinished job writes to the same destination, or to a directory above or below it.
     #[error(
         "job {job} is writing to {root}: `wait {job}` waits for it, and `cancel {job}` ends it. Or \

@@ -12,7 +12,7 @@ use crate::types::{BlobId, Term};
 const NUMBER_MAX: u32 = 1 << 30;
 
 /// A hash of the settings of a table's first run, which is in the name of each of its parts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SettingsTag(pub u64);
 
 /// The file name of a part. A name never gets other content, and older parts sort first.

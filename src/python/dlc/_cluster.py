@@ -74,6 +74,8 @@ class Cluster:
         extra = [] if out is None else [out_argument(out), "--detach"]
         with _temporary.directory() as scratch, ExitStack() as stack:
             dataset = _inputs.prepare(inputs, options, Path(scratch), returns_rows=False)
+            if out is not None:
+                dataset.check_has_paths()
             # Upload explicitly: nodes that may read $TMPDIR would otherwise read `scratch` in
             # place, and the job outlives that directory.
             if dataset.is_temporary:

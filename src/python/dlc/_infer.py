@@ -19,7 +19,7 @@ from ._cluster import (
     read_batches,
     read_table,
 )
-from ._errors import DlcError, InvalidInputError
+from ._errors import DlcError
 from ._options import Options, model_argument, path_arguments
 from ._summary import Summary, summarize
 
@@ -103,11 +103,8 @@ def infer(
         if out is None:
             with _rows_file(model_name, dataset, extra, scratch, progress) as file:
                 return dataset.complete(read_table(file), 0)
-        if dataset.is_temporary and not names_file(out):
-            raise InvalidInputError(
-                "a directory as `out` recognizes inputs by their paths, which encoded images lack: "
-                "name a file as `out`, or write the images to a Parquet file and pass its path"
-            )
+        if not names_file(out):
+            dataset.check_has_paths()
         ended = Cluster()._infer(model_name, dataset, extra, scratch, progress)
         return summarize(ended, dataset.errors)
 

@@ -86,6 +86,14 @@ class Dataset(NamedTuple):
             rows = rows.replace_schema_metadata(metadata)
         return rows
 
+    def check_has_paths(self) -> None:
+        """Refuses images in memory, for a job whose `out` is a directory."""
+        if self.is_temporary:
+            raise InvalidInputError(
+                "a directory as `out` recognizes inputs by their paths, which encoded images lack: "
+                "omit `out`, or write the images to a Parquet file and pass its path"
+            )
+
     def has_images_of(self, schema: pa.Schema) -> bool:
         """Returns whether the table with this `schema` records these images, in this order."""
         recorded = (schema.metadata or {}).get(_IMAGES_KEY, b"0")

@@ -6,14 +6,12 @@
 //!    repeated run, [`lookup`] first removes the inputs that have rows.
 //! 4. [`pages`] keeps the pages in memory whose inputs are about to be leased.
 //!
-//! A job over SDFS files has its inputs from the start. It needs only its lookups ([`sdfs_files`])
-//! and the last step.
+//! A job over SDFS files has its inputs from the start. It needs only the last step.
 
 mod listing;
 mod lookup;
 mod new_splits;
 mod pages;
-mod sdfs_files;
 mod shard_failures;
 mod shard_reads;
 
@@ -21,7 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::parts::{LookupReply, Opened};
+use dlc_protocol::parts::LookupReply;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::leases::LeasedRead;
@@ -33,7 +31,6 @@ use self::listing::Lister;
 pub use self::lookup::apply_verdicts;
 use self::new_splits::{Finder, NewSplit, NewSplits};
 pub(crate) use self::pages::{Pages, pages_with_logged_rows};
-use self::sdfs_files::SdfsLookup;
 pub(crate) use self::shard_reads::Sender;
 use self::shard_reads::{Demand, ShardReads};
 use super::context::Context;
@@ -53,7 +50,6 @@ pub(crate) struct Discovery {
     lister: Lister,
     shard_reads: ShardReads,
     new_splits: NewSplits,
-    sdfs_lookup: Option<SdfsLookup>,
     pages: Pages,
     /// The inputs that are in no page, so that a node can find them only by reading their shards.
     in_shards: InputSet,
@@ -70,7 +66,6 @@ impl Discovery {
             lister: Lister::default(),
             shard_reads: ShardReads::new(term),
             new_splits: NewSplits::default(),
-            sdfs_lookup: None,
             pages: Pages::default(),
             in_shards: InputSet::default(),
             loading: Retransmitter::default(),
@@ -140,7 +135,7 @@ impl Discovery {
         if self.pages.has_urls() {
             self.kind = InputKind::Urls;
         }
-        let settled = leases.free().common(self.pages.settled(job)).common(self.pages.described());
+        let settled = leases.free().common(self.pages.settled()).common(self.pages.described());
         let settled = leases.finish_anywhere(&settled);
         settled.indexes().map(|input| self.pages.settled_row(job, input)).collect()
     }
@@ -164,7 +159,7 @@ impl Discovery {
                 leases.grant_read(&node, &inputs, range);
             } else if self.pages.insert(job, first, files.into()) {
                 self.kind = self.kind.max(InputKind::Members);
-                let unsettled = inputs.without(self.pages.settled(job));
+                let unsettled = inputs.without(self.pages.settled());
                 leases.grant_page(&node, self.pages.describe(job, &unsettled), read);
             }
         }
@@ -179,26 +174,6 @@ impl Discovery {
 
 /// Planning.
 impl Discovery {
-    /// Returns the entry for the log that says that the table is open, given what the writer has
-    /// `reported`. Returns `None` while the earlier rows of SDFS files are being looked up.
-    pub(crate) fn plan_opening(
-        &mut self,
-        ctx: &mut Context,
-        reported: Option<&Opened>,
-    ) -> Option<Opened> {
-        self.sdfs_lookup.take_if(|lookup| !reported.is_some_and(|opened| lookup.is_about(opened)));
-        let opened = reported?;
-        let job = ctx.job;
-        match job.inputs.stored() {
-            // Only a table with earlier parts has earlier rows, and a cancelled job needs none.
-            Some(list) if opened.earlier_columns.is_some() && !job.cancelled => {
-                let lookup = self.sdfs_lookup.get_or_insert_with(|| SdfsLookup::new(opened, list));
-                lookup.poll(ctx, list)
-            }
-            _ => Some(opened.clone()),
-        }
-    }
-
     /// Returns the first input of the page that must be loaded next. `leasable` counts the inputs
     /// that can still be leased.
     pub(crate) fn needed_page(&self, ctx: &Context, leasable: usize) -> Option<u32> {
@@ -319,9 +294,6 @@ impl Discovery {
 
     pub(crate) fn handle_lookup_reply(&mut self, reply: LookupReply) {
         self.new_splits.handle_lookup_reply(&reply);
-        if let Some(lookup) = &mut self.sdfs_lookup {
-            lookup.handle_reply(&reply);
-        }
     }
 
     /// Handles a page that SDFS has refused to store.

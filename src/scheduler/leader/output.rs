@@ -21,7 +21,7 @@ mod writers;
 use std::collections::BTreeSet;
 
 use dlc_protocol::client::Refusal;
-use dlc_protocol::parts::{InspectionReply, Opened};
+use dlc_protocol::parts::InspectionReply;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::scheduler::held::PartFailure;
@@ -32,7 +32,7 @@ use self::part_orders::PartOrders;
 pub(crate) use self::sealing::rows_for_reply;
 use self::settled::SettledRows;
 use self::writers::Supervisor;
-pub(crate) use self::writers::{explain_slow_writer, unlogged_opening};
+pub(crate) use self::writers::explain_slow_writer;
 use super::context::Context;
 use super::discovery::Pages;
 use super::job_file::{JobFile, JobFileContent};
@@ -107,17 +107,10 @@ impl Output {
         self.losses.plan(ctx, needed_page);
     }
 
-    /// Starts storing whatever is due, and supervises the writer. If the table has just been
-    /// `opened`, this logs that.
-    pub(crate) fn plan(
-        &mut self,
-        ctx: &mut Context,
-        pages: &Pages,
-        leases: &Leases,
-        opened: Option<Opened>,
-    ) {
+    /// Starts storing whatever is due, and supervises the writer.
+    pub(crate) fn plan(&mut self, ctx: &mut Context, pages: &Pages, leases: &Leases) {
         self.plan_own_file(ctx, pages, leases);
-        self.supervisor.plan(ctx, opened);
+        self.supervisor.plan(ctx);
         self.part_orders.plan(ctx);
     }
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::listing::Listing;
-use dlc_protocol::parts::{Identity, ReplacedRows};
 use dlc_protocol::results::{FileLocation, SharedLocation};
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::source::datasets::Original;
@@ -39,18 +39,15 @@ pub struct StoredInputs {
     pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
-    /// In a rerun into an existing table, the inputs that retain their earlier result and need no
-    /// inference, because only their ground-truth label has changed.
-    pub retained: InputSet,
-    /// The serials (row ids in the table) of earlier runs' rows whose inputs the dataset still has.
-    pub claimed: RangeSet<u64>,
+    /// A placeholder for two fields of release 0.4, which nothing reads.
+    pub retired_lookup: (InputSet, RangeSet<u64>),
     /// The client's local files that are unreadable or whose names SDFS cannot hold, by the blob id
     /// of the substitute that was uploaded for each.
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that the upload of the dataset has skipped.
     pub skipped: Skipped,
-    /// The rows of earlier runs that this job's rows replace, in input order.
-    pub replaced: Vec<ReplacedRows>,
+    /// A placeholder for a field of release 0.4, which nothing reads.
+    pub retired_replacements: Vec<(Range<u32>, u64)>,
 }
 
 impl StoredInputs {
@@ -78,19 +75,6 @@ impl StoredInputs {
 
     pub(crate) fn truth(&self, index: usize) -> Option<&str> {
         self.truths.get(index)?.as_deref()
-    }
-
-    /// Returns the serial of the row that an earlier run has left for `input`, if there is such a
-    /// row.
-    pub(crate) fn earlier_serial(&self, input: u32) -> Option<u64> {
-        let position = self.replaced.partition_point(|rows| rows.inputs.end <= input);
-        let rows = self.replaced.get(position)?;
-        Some(rows.first_serial + u64::from(input.checked_sub(rows.inputs.start)?))
-    }
-
-    /// Returns the identity by which a repeated run recognizes an input.
-    pub fn identity(&self, index: usize) -> Identity {
-        Identity::of_file(self.key(index).as_bytes(), &self.files[index].digest, self.truth(index))
     }
 }
 
@@ -128,15 +112,6 @@ impl Inputs {
         match self {
             Inputs::Stored(list) => list.labelled_files,
             Inputs::Listed(listing) => listing.labelled_files,
-        }
-    }
-
-    /// Returns the serials (row ids in the table) of earlier runs' rows whose inputs the dataset
-    /// still has.
-    pub fn claimed(&self) -> &RangeSet<u64> {
-        match self {
-            Inputs::Stored(list) => &list.claimed,
-            Inputs::Listed(listing) => &listing.claimed,
         }
     }
 

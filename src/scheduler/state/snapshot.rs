@@ -80,7 +80,8 @@ impl<'de> Deserialize<'de> for Jobs {
             let mut job = job.into_owned();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
-                let Some(list) = list.filter(|list| list.files.len() as u64 == job.total) else {
+                // A table job of release 0.4 does not count the files that it has left out.
+                let Some(list) = list.filter(|list| list.files.len() as u64 >= job.total) else {
                     let message = format!("the snapshot lacks the input list of job {}", job.id);
                     return Err(D::Error::custom(message));
                 };

@@ -4,7 +4,6 @@
 //! it. Its table lease keeps other jobs out.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::parts::{Opened, PartsProgress, PartsSummary, WriterEvent};
@@ -13,7 +12,8 @@ use dlc_protocol::source::selection::{Format, Run, Selection};
 use dlc_protocol::types::{BlobId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{Inputs, Job, StoredInputs};
+use super::listing::Listing;
+use super::{Inputs, Job};
 
 /// Backpressure limit: a job gets no tasks while this many bytes wait to be copied from SDFS to its
 /// table.
@@ -64,6 +64,12 @@ impl Job {
     /// Returns whether the job writes a table, and has not closed it.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.as_ref().is_some_and(|writing| !writing.is_closed)
+    }
+
+    /// Returns whether the job writes a table of SDFS files, which only release 0.4 has accepted.
+    /// Such a job gets neither tasks nor a writer, and fails.
+    pub(crate) fn is_table_of_upload(&self) -> bool {
+        self.writing.is_some() && self.inputs.stored().is_some()
     }
 
     /// Returns the values from which the job's rows get their identities, once its table is open.
@@ -129,7 +135,11 @@ impl Job {
             WriterEvent::Opened(opened) if writing.first_epoch.is_none() => {
                 writing.first_epoch = Some(opened.first_epoch);
                 writing.root_index = opened.root_index;
-                writing.unchanged = self.inputs.begin_run(opened);
+                if let Inputs::Listed(listing) = &mut self.inputs {
+                    listing.begin_run(opened);
+                }
+                // Without this, a job that release 0.4 has completed would lack rows in a replay.
+                writing.unchanged = opened.retired_lookup.unchanged_count();
                 self.total -= writing.unchanged;
                 if let Some(columns) = &opened.earlier_columns {
                     self.spec.output.kept = columns.kept.clone();
@@ -170,65 +180,22 @@ impl Job {
     }
 }
 
-impl Inputs {
-    /// Adapts the inputs to the results of earlier runs in the `opened` destination. Returns how
-    /// many SDFS files are left out because they are unchanged.
-    fn begin_run(&mut self, opened: &Opened) -> u64 {
-        match self {
-            Inputs::Listed(listing) => {
-                let mut selection = Selection::clone(&listing.source.selection);
-                let is_repeated = opened.earlier_columns.is_some();
-                let earlier_format = opened.earlier_format;
-                selection.run = Some(Run { tag: opened.tag, is_repeated, earlier_format });
-                if let Some(columns) = opened.earlier_columns.clone() {
-                    // Unchanged shards are not read again, so only the parts know their types.
-                    selection.kept = columns.kept;
-                    // A plain directory counts as `Images` until the listing detects its format.
-                    let may_be_parquet =
-                        matches!(selection.format(), Format::Parquet | Format::Images);
-                    if may_be_parquet && selection.uploaded.is_none() {
-                        selection.column = columns.input;
-                    }
-                }
-                listing.source.selection = selection.into();
-                0
+impl Listing {
+    /// Adapts the selection to the earlier runs in the `opened` destination.
+    fn begin_run(&mut self, opened: &Opened) {
+        let mut selection = Selection::clone(&self.source.selection);
+        let is_repeated = opened.earlier_columns.is_some();
+        let earlier_format = opened.earlier_format;
+        selection.run = Some(Run { tag: opened.tag, is_repeated, earlier_format });
+        if let Some(columns) = opened.earlier_columns.clone() {
+            // Unchanged shards are not read again, so only the parts know their types.
+            selection.kept = columns.kept;
+            // A plain directory counts as `Images` until the listing detects its format.
+            let may_be_parquet = matches!(selection.format(), Format::Parquet | Format::Images);
+            if may_be_parquet && selection.uploaded.is_none() {
+                selection.column = columns.input;
             }
-            Inputs::Stored(list) if opened.earlier_columns.is_some() => {
-                let before = list.files.len();
-                let remaining =
-                    (0..before).filter(|index| !is_set(&opened.unchanged_files, *index));
-                // These are the files of which only the true label has changed, each with its new
-                // and its old index.
-                let retained = (0..)
-                    .zip(remaining)
-                    .filter(|(_, index)| is_set(&opened.retained_files, *index));
-                // Other jobs may share the old list. No task has run yet, so the inputs can still
-                // get new indexes.
-                *list = Arc::new(StoredInputs {
-                    files: without(&list.files, &opened.unchanged_files),
-                    truths: without(&list.truths, &opened.unchanged_files),
-                    labelled_files: list.labelled_files,
-                    prefix: list.prefix.clone(),
-                    originals: list.originals.clone(),
-                    skipped: list.skipped.clone(),
-                    retained: retained.map(|(input, _)| input..input + 1).collect(),
-                    replaced: opened.replaced.clone(),
-                    claimed: opened.claimed.iter().cloned().collect(),
-                });
-                (before - list.files.len()) as u64
-            }
-            Inputs::Stored(_) => 0,
         }
+        self.source.selection = selection.into();
     }
-}
-
-/// Returns whether bit `index` of a bitmap is set. Each byte starts at its least significant bit.
-fn is_set(bits: &[u8], index: usize) -> bool {
-    bits.get(index / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1)
-}
-
-/// Returns the `items` whose bits are not set.
-fn without<T: Clone>(items: &[T], bits: &[u8]) -> Vec<T> {
-    let remaining = items.iter().enumerate().filter(|(index, _)| !is_set(bits, *index));
-    remaining.map(|(_, item)| item.clone()).collect()
 }

@@ -12,7 +12,7 @@ use dlc_protocol::client::{JobInfo, JobStats};
 use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::job::{JobSpec, OutputSpec, SinkSpec};
 use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::parts::{Landmark, Opened, PartsSpec, SettingsTag, WriterActivity, WriterEvent};
+use dlc_protocol::parts::{Landmark, Opened, PartsSpec, WriterActivity, WriterEvent};
 use dlc_protocol::results::{PartKind, Row};
 use dlc_protocol::scheduler::held::PartReport;
 use dlc_protocol::scheduler::input_set::InputSet;
@@ -243,17 +243,7 @@ impl Cluster {
 
     /// Makes the first node the writer of `job`, and opens the table without a search.
     pub(super) fn open_table(&mut self, job: JobId) {
-        let opened = Opened {
-            first_epoch: 1,
-            tag: SettingsTag(0),
-            earlier_columns: None,
-            unchanged_files: Arc::default(),
-            retained_files: Vec::new(),
-            claimed: Vec::new(),
-            earlier_format: None,
-            root_index: 0,
-            replaced: Vec::new(),
-        };
+        let opened = Opened { first_epoch: 1, ..Opened::default() };
         let (name, writer) = self.machines.iter_mut().next().expect("the cluster has a node");
         self.jobs.apply_writer_event(job, 0, &WriterEvent::Assigned(name.clone()));
         self.jobs.apply_writer_event(job, 1, &WriterEvent::Opened(opened));

@@ -156,12 +156,9 @@ impl Session {
             first_epoch,
             tag: lease.record.settings.tag(),
             earlier_columns: common_columns(damaged.values().flatten().chain(parts)),
-            unchanged_files: Arc::default(),
-            retained_files: Vec::new(),
-            claimed: Vec::new(),
             earlier_format: lease.record.settings.dataset_format,
             root_index: lease.record.settings.roots().current,
-            replaced: Vec::new(),
+            ..Opened::default()
         };
         let earlier = Arc::new(EarlierRows::new(table, damaged, &lease.record));
         self.phase = Phase::Appending(earlier.clone());

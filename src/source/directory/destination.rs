@@ -191,6 +191,9 @@ impl Storage for DirectoryDestination {
                 StorageError::Unavailable(cause) => {
                     StorageError::Unavailable(format!("{file}: {cause}").into())
                 }
+                StorageError::Faulty(cause) => {
+                    StorageError::Faulty(format!("{file}: {cause}").into())
+                }
                 error => error,
             }
         })?;
@@ -259,6 +262,10 @@ impl From<WriteFault> for StorageError {
     fn from(fault: WriteFault) -> StorageError {
         match fault {
             WriteFault::Full => StorageError::Full(fault.into()),
+            // XFS and ext4 report a wrong checksum and a corrupt structure with the last two.
+            WriteFault::Io(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => {
+                StorageError::Faulty(fault.into())
+            }
             WriteFault::Io(_) => StorageError::Unavailable(fault.into()),
             _ => StorageError::Denied(fault.into()),
         }

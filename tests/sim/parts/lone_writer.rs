@@ -61,7 +61,6 @@ impl Coordinator {
             job: JobId(0),
             generation: 1,
             parts: spec.parts().expect("it writes parts").clone(),
-            sdfs_prefix: String::new(),
             format: Format::of(&spec.dataset),
             spec,
             columns: SourceColumns::default(),

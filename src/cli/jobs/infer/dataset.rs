@@ -104,7 +104,8 @@ pub enum LocalDatasetError {
     /// The directory exists, but the nodes of the cluster may not read it.
     #[error(
         "no live node shares {absolute}: restart the nodes that can read it with `--share {}`. \
-         Images, but not shards, can also be stored as a dataset with `upload_data {}`",
+         A job without --out DIR/ can also read images, but not shards, that you store with \
+         `upload_data {}`",
         quote(.absolute), quote(.path)
     )]
     NotShared {
@@ -205,8 +206,7 @@ pub(crate) fn resolve(
         if (format.is_text_list() || format == Format::Parquet) && Path::new(dataset).is_file() {
             return Ok(read_list(dataset, &selection)?);
         }
-        // Do not upload images for `--out DIR/`: later runs compare the table with its dataset, but
-        // an upload is deleted when its job ends.
+        // The coordinator refuses `--out DIR/` for uploaded images.
         if format == Format::Images && out.is_none() {
             return list_images(dataset, absolute, &selection);
         }

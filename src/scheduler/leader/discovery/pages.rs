@@ -10,12 +10,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::Identity;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::held::RowHead;
 use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, InputRef, TableRun};
+use dlc_protocol::scheduler::leases::{Input, InputRef};
 use dlc_protocol::source::listing::{ListedFile, PAGE_INPUTS_MAX};
 
 use crate::state::{Inputs, Job, StoredInputs};
@@ -88,7 +86,7 @@ impl Pages {
     fn move_window(&mut self, job: &Job, in_shards: &InputSet, capacity: usize) {
         self.window.clear();
         // The destination may refuse the job, or have rows for some of its inputs.
-        if job.awaits_destination() {
+        if job.awaits_destination() || job.is_table_of_upload() {
             return;
         }
         let inputs_max = OPEN_INPUTS.max(OPEN_TASKS_PER_NODE * capacity);
@@ -128,18 +126,13 @@ impl Pages {
     }
 
     /// Returns the inputs of the loaded pages that need no task.
-    pub(super) fn settled<'a>(&'a self, job: &'a Job) -> &'a InputSet {
-        job.inputs.stored().map_or(&self.settled, |list| &list.retained)
+    pub(super) fn settled(&self) -> &InputSet {
+        &self.settled
     }
 
     /// Returns the row of one of the [settled](Pages::settled) inputs.
     pub(super) fn settled_row(&self, job: &Job, input: u32) -> Row {
-        let outcome = match job.inputs {
-            Inputs::Listed(_) => {
-                self.listed(input).settled_outcome().expect("the input is settled")
-            }
-            Inputs::Stored(_) => Outcome::Retained,
-        };
+        let outcome = self.listed(input).settled_outcome().expect("the input is settled");
         self.input(job, input).head.complete(outcome)
     }
 
@@ -152,7 +145,7 @@ impl Pages {
     pub(crate) fn input(&self, job: &Job, index: u32) -> Input {
         let mut run = job.table_run();
         let listing = match &job.inputs {
-            Inputs::Stored(list) => return stored_input(list, index, run),
+            Inputs::Stored(list) => return stored_input(list, index),
             Inputs::Listed(listing) => listing,
         };
         // `root_index` says which of the table's source directories an input is from. In a rerun,
@@ -172,15 +165,14 @@ impl Pages {
     }
 }
 
-fn stored_input(list: &StoredInputs, index: u32, run: Option<TableRun>) -> Input {
+fn stored_input(list: &StoredInputs, index: u32) -> Input {
     let at = index as usize;
-    let serial = list.earlier_serial(index).unwrap_or(Identity::NO_SERIAL);
     let head = RowHead {
         index,
         file: list.key(at).into(),
         truth: list.truth(at).map(String::from),
         kept: None,
-        identity: run.map(|run| run.identify(list.identity(at).with_serial(serial), index)),
+        identity: None,
         upload_error: list.original(at).and_then(|original| original.error.clone()),
     };
     Input { head, content: InputRef::Stored(list.files[at].clone()), holders: Vec::new() }

@@ -16,7 +16,6 @@ use crate::leader::fairness::FairShare;
 use crate::leader::input_kind::InputKind;
 use crate::leader::leases::Stealing;
 use crate::leader::nodes::{Nodes, WorkerRecord};
-use crate::leader::output::unlogged_opening;
 use crate::leader::readers::Readers;
 
 /// A node keeps its lease for this long while it reloads its model.
@@ -30,8 +29,7 @@ impl ActiveJob {
         let needed_page = self.discovery.needed_page(ctx, self.grants().leasable().count());
         self.output.plan_losses(ctx, needed_page);
         self.discovery.plan_load(ctx, needed_page);
-        let opened = self.discovery.plan_opening(ctx, unlogged_opening(ctx.job, ctx.nodes));
-        self.output.plan(ctx, self.discovery.pages(), &self.leases, opened);
+        self.output.plan(ctx, self.discovery.pages(), &self.leases);
         self.discovery.plan_listing(ctx, &self.source);
         if self.is_cancelled() {
             return;

@@ -8,9 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::parts::{
-    InspectionReply, Opened, PartsSpec, WriterActivity, WriterEvent, WriterStatus,
-};
+use dlc_protocol::parts::{InspectionReply, PartsSpec, WriterActivity, WriterEvent, WriterStatus};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::scheduler::held::StagingArea;
 use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
@@ -41,9 +39,11 @@ const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a cancelled job waits for a writer that can close its table, before it ends anyway.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(15);
-/// Maximum number of ranges of earlier rows that a job over SDFS files may keep or replace. The
-/// ranges must fit into one log entry.
-const CLAIMED_RANGES_MAX: usize = 500_000;
+/// Why a job fails that [is a table of an upload](Job::is_table_of_upload).
+const TABLE_OF_UPLOAD: &str = "since release 0.5, --out DIR/ needs images that the nodes read in \
+    place, and this job's images are uploaded. The table keeps the parts that it has. Put the \
+    images in a directory or a bucket that the nodes have as `--share`, and choose a new directory \
+    for --out. Or write a single file with --out NAME.parquet";
 
 /// The leader's supervision of one job's writer.
 #[derive(Clone, Debug, Default)]
@@ -123,7 +123,7 @@ impl<'a> WriterView<'a> {
 
     /// Returns a command that records progress which the writer has reported, and the log still
     /// lacks.
-    fn unlogged_progress(&self, opened: Option<Opened>) -> Option<JobCommand> {
+    fn unlogged_progress(&self) -> Option<JobCommand> {
         let status = self.status?;
         // The writer keeps reporting a part as written until its own node has applied that log
         // entry, so leave out the parts that the log has already.
@@ -138,25 +138,16 @@ impl<'a> WriterView<'a> {
             }
             _ => {}
         }
-        if let Some(opened) = opened {
-            return Some(self.log_opened(opened));
+        if let Some(opened) = &status.opened
+            && self.job.awaits_destination()
+        {
+            return Some(self.log(WriterEvent::Opened(opened.clone())));
         }
         let lost = self.pending(&status.lost);
         if lost.is_empty() {
             return None;
         }
         Some(self.log(WriterEvent::Lost(lost)))
-    }
-
-    fn log_opened(&self, opened: Opened) -> JobCommand {
-        if opened.claimed.len() + opened.replaced.len() <= CLAIMED_RANGES_MAX {
-            return self.log(WriterEvent::Opened(opened));
-        }
-        self.give_up(&format!(
-            "the uploaded dataset lacks or changes too many of the files in {}: choose another \
-             directory for --out",
-            self.parts.root
-        ))
     }
 
     /// Returns the `parts` that the log has not recorded as written or lost yet.
@@ -202,9 +193,12 @@ impl<'a> WriterView<'a> {
 
 impl Supervisor {
     /// Logs the progress of the job's writer, replaces that writer, or fails the job.
-    pub(super) fn plan(&mut self, ctx: &mut Context, opened: Option<Opened>) {
+    pub(super) fn plan(&mut self, ctx: &mut Context) {
         let Context { now, state, job, nodes, .. } = *ctx;
         let Some(view) = WriterView::new(job, nodes) else { return };
+        if job.is_table_of_upload() {
+            return self.propose(now, view.give_up(TABLE_OF_UPLOAD), ctx.outbox);
+        }
         // An older job that was cancelled may still be closing this destination. Its renewals of
         // the table lease would get this job refused.
         let is_queued = view.generation == 0
@@ -223,7 +217,7 @@ impl Supervisor {
             self.replaced.clear();
         }
         if let Some(command) =
-            view.unlogged_progress(opened).or_else(|| self.remedy(now, &view, ctx.outbox))
+            view.unlogged_progress().or_else(|| self.remedy(now, &view, ctx.outbox))
         {
             self.propose(now, command, ctx.outbox);
         }
@@ -386,14 +380,6 @@ impl Supervisor {
             _ => None,
         }
     }
-}
-
-/// Returns what the writer of `job` has found in the table, if the log has not recorded that yet.
-pub(crate) fn unlogged_opening<'a>(job: &'a Job, nodes: &'a Nodes) -> Option<&'a Opened> {
-    if !job.awaits_destination() {
-        return None;
-    }
-    WriterView::new(job, nodes)?.status?.opened.as_ref()
 }
 
 /// Returns where `node` should stage a part of `job`, if the writer is ready to rename it. A new

@@ -40,8 +40,6 @@ struct InspectionRecord {
     found_markers: Vec<PlacedMarker>,
     /// The client's marker, if this node has seen it. The client may be gone when the table opens.
     client_marker: Option<PlacedMarker>,
-    /// See [`InspectionReply::has_seen_start`].
-    has_seen_start: bool,
 }
 
 impl Inspections {
@@ -75,12 +73,8 @@ impl Inspections {
         let Some(requester) = record.requester.take() else { return };
         record.ended_at = ctx.now;
         record.remember(&inspection);
-        let reply = InspectionReply {
-            job,
-            asked_at: record.request.asked_at,
-            result: inspection.result,
-            has_seen_start: record.has_seen_start,
-        };
+        let reply =
+            InspectionReply { job, asked_at: record.request.asked_at, result: inspection.result };
         ctx.send(requester, PeerMessage::Scheduler(SchedulerMessage::Inspected(reply)));
     }
 
@@ -106,7 +100,6 @@ impl InspectionRecord {
             node_markers: BTreeSet::new(),
             found_markers: Vec::new(),
             client_marker: None,
-            has_seen_start: false,
         }
     }
 
@@ -127,11 +120,8 @@ impl InspectionRecord {
         let Ok(observation) = &inspection.result else { return };
         let of_nodes = observation.markers.iter().filter(|id| **id != MarkerId::CLIENT);
         self.found_markers = of_nodes.map(|id| place(&inspection.directory, *id)).collect();
-        if first_epoch.is_some() {
-            return;
-        }
-        self.has_seen_start = observation.sight != Sight::Different;
         if let Some(Landmark::Marker { directory }) = landmark
+            && first_epoch.is_none()
             && observation.sight == Sight::Same
         {
             self.client_marker = Some(place(directory, MarkerId::CLIENT));

@@ -337,10 +337,10 @@ pub enum WriterActivity {
         /// Whether the storage has asked for fewer requests, which shows that this node reaches it.
         is_throttled: bool,
     },
-    /// The storage is full, or the writer has lost its table lease. The writer begins again with a
-    /// new lease, and another node may do better.
+    /// The storage needs a repair, such as more space, or the writer has lost its table lease. The
+    /// writer keeps trying, and another node may do better.
     Failing(String),
-    /// This node may not write to the destination, but another node might.
+    /// This node cannot write to the destination, but another node might. This is final.
     Denied(String),
     /// The job must not write to the destination, from any node. This is final.
     Refused(String),

@@ -30,6 +30,22 @@
 //!   and its input is free again.
 //! - **Fairness (guarantee P9).** The virtual times of competing jobs differ by at most the bound
 //!   in `leader::fairness`.
+//!
+//! # What we omit on purpose
+//!
+//! - **A vote on the destination.** If nodes see different directories there, and the client's
+//!   view does not decide, the job fails. One missing mount thus stops all jobs that are submitted
+//!   over HTTP or from a laptop, until someone repairs it.
+//! - **A quorum of inspections.** A silent node does not count. If the shared mount hangs on all
+//!   nodes that have it, such a job may go to the own disk of a node that lacks the mount.
+//! - **Tables of SDFS files.** They would need a second way to find earlier rows. Images must be in
+//!   a share for a rerun to skip them.
+//! - **Replicated timers.** A new leader begins each wait anew, so an election can add an hour to
+//!   the wait for a destination.
+//! - **A limit on waits for sources and for nodes.** Such a job says why it waits, but only a user
+//!   ends it.
+//! - **Replicas of held rows.** The rows of a lost node are computed again, which costs up to ten
+//!   minutes of its work.
 
 // No files, sockets, clocks or threads: see .clippy.toml.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -22,6 +22,10 @@ pub enum StorageError {
     /// The access will fail until someone changes the permissions or the configuration.
     #[error(transparent)]
     Denied(Cause),
+    /// The access can never succeed: the storage lacks the operation, is read-only or is gone, or
+    /// the path cannot be a directory.
+    #[error(transparent)]
+    Unusable(Cause),
     /// The disk is full, or a quota is reached.
     #[error(transparent)]
     Full(Cause),
@@ -56,8 +60,8 @@ pub struct StoredFile {
     pub bytes: Option<u64>,
 }
 
-/// The entries of a destination, in any order. A listing goes on after a
-/// [transient](StorageError::is_transient) error, and may then repeat entries.
+/// The entries of a destination, in any order. A listing goes on after any error but
+/// [`StorageError::Unusable`], and may then repeat entries.
 pub type Listing = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + Send>;
 
 /// Work that [`Environment::run_concurrently`] may give to another thread.
@@ -83,6 +87,10 @@ pub trait Storage: Sync {
 
     /// Durably deletes a file, if it exists.
     fn delete(&self, file: DestinationFile) -> Result<(), StorageError>;
+
+    /// Returns a number that stays the same if the destination is deleted, but changes if its mount
+    /// is lost. Returns `None` if the storage cannot tell now.
+    fn identify_mount(&self) -> Option<u64>;
 
     /// Returns how many accesses may be in progress at once while the storage is healthy.
     fn concurrency(&self) -> usize;

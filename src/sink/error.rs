@@ -4,6 +4,7 @@ use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::parts::{PartName, WriterActivity};
 
 use crate::environment::{Cause, StorageError};
+use crate::orders::WriterOrders;
 use crate::part::DamagedPart;
 
 /// Why a writer's step has failed. Each message can follow "cannot write to DESTINATION: ".
@@ -80,6 +81,11 @@ pub(crate) enum WriteError {
          not deleted"
     )]
     LeaseMissing,
+    #[error(
+        "the table or its lease was deleted or moved while the job ran: run the same command again, \
+         which computes the rows that are missing there"
+    )]
+    Deleted,
     #[error("another writer has taken its lease")]
     Deposed,
     #[error(
@@ -107,14 +113,23 @@ pub(crate) enum WriteError {
 }
 
 impl WriteError {
-    /// Returns whether the step that has failed can simply be repeated.
+    /// Returns whether the step that has failed may succeed later, although nobody has repaired
+    /// anything.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, WriteError::Storage(cause) if cause.is_transient())
     }
 
-    /// Returns the status that reports this error for the destination `root`. The variant decides
-    /// whether the write is retried or the job fails.
-    pub(crate) fn to_activity(&self, root: &str) -> WriterActivity {
+    /// Returns whether the step that has failed can simply be repeated, because the error says
+    /// nothing about the table's files.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        self.is_transient()
+            || matches!(self, WriteError::Storage(StorageError::Full(_) | StorageError::Denied(_)))
+    }
+
+    /// Returns the status that reports this error. The variant decides whether the write is retried
+    /// or the job fails.
+    pub(crate) fn to_activity(&self, orders: &WriterOrders) -> WriterActivity {
+        let root = &orders.parts.root;
         // The message is truncated, because some of it comes from untrusted files.
         let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
         match self {
@@ -125,13 +140,17 @@ impl WriteError {
                 ),
                 is_throttled: matches!(cause, StorageError::Throttled(_)),
             },
-            // Permissions and mounts differ between nodes, so another node may succeed.
-            WriteError::Storage(StorageError::Denied(_)) | WriteError::LeaseMissing => {
+            // Mounts and permissions differ between nodes, so another node may succeed.
+            WriteError::Storage(StorageError::Unusable(_)) => WriterActivity::Denied(reason),
+            // A job that has started has had the permission, so it waits for its return instead.
+            WriteError::Storage(StorageError::Denied(_)) if orders.first_epoch.is_none() => {
                 WriterActivity::Denied(reason)
             }
             // A deposed writer may have lost only a race with a stale predecessor. Its next attempt
             // shows whether it can take the table lease back.
-            WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
+            WriteError::Storage(_) | WriteError::Deposed | WriteError::LeaseMissing => {
+                WriterActivity::Failing(reason)
+            }
             // No retry and no other node would get further, so the job fails.
             WriteError::Foreign(_)
             | WriteError::ForeignManifest
@@ -145,6 +164,7 @@ impl WriteError {
             | WriteError::UnknownPart(_)
             | WriteError::Busy(_)
             | WriteError::TakenOver
+            | WriteError::Deleted
             | WriteError::Damaged(..)
             | WriteError::Irreplaceable(_)
             | WriteError::PartsChanged

@@ -130,6 +130,9 @@ pub fn describe_fault(root: &str, error: &StorageError) -> AccessFault {
         reason: format!("cannot write to {root}: {:.TEXT_MAX$}", error.to_string()),
         // The inspected directory exists, so `Missing` means that it is a broken link, which no
         // retry repairs.
-        is_denied: matches!(error, StorageError::Denied(_) | StorageError::Missing),
+        is_denied: matches!(
+            error,
+            StorageError::Denied(_) | StorageError::Unusable(_) | StorageError::Missing
+        ),
     }
 }

@@ -1,9 +1,12 @@
 //! The *writer* of a job: the state machine, on one node at a time, that changes the job's table.
 //!
-//! A step that fails transiently, as when a bucket throttles requests, is repeated after a pause
-//! and with fewer accesses at once. The writer keeps its [table lease](crate::table::table_lease)
-//! and its state meanwhile. After any other failure that a retry may fix, such as a full disk, the
-//! writer drops what it knows about the files and acquires the next lease, as a successor would.
+//! | if a step fails because | the writer |
+//! |---|---|
+//! | the storage is slow, down or full, or has withdrawn a permission | repeats the step after a pause, with fewer accesses at once, and under the same [table lease](crate::table::table_lease) |
+//! | a file has vanished or appeared | drops what it knows, and acquires the next table lease, as a successor would |
+//! | this node or this job can never write there | ends |
+//!
+//! The coordinator decides how long a writer may keep trying.
 
 pub(crate) mod admission;
 pub(crate) mod adoption;
@@ -20,7 +23,7 @@ use dlc_protocol::types::{JobId, Time};
 
 use self::admission::{Admission, Decision};
 use self::session::{Progress, Session};
-use crate::environment::Environment;
+use crate::environment::{Environment, Storage};
 use crate::error::WriteError;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::storage::batches::Batches;
@@ -30,7 +33,7 @@ use crate::table::table_lease::TABLE_LEASE_TIME;
 
 /// The interval between polls of the table lease while another job holds it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after a failure that is not transient.
+/// The pause before a writer starts over.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A writer that is not stuck reports at least this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -67,6 +70,10 @@ pub struct Writer {
     earlier: Option<Arc<EarlierRows>>,
     /// The end of the pause after a failure. No step is made before then, even with new orders.
     retry_at: Time,
+    /// Whether the reported failure is that of a step which is being repeated.
+    is_repeating: bool,
+    /// The [mount](crate::Storage::identify_mount) on which this writer has acquired a table lease.
+    mount: Option<u64>,
     pacing: Pacing,
     /// The last reported status, and the time of that report.
     reported: Option<(WriterStatus, Time)>,
@@ -82,6 +89,8 @@ impl Writer {
             is_staging_broken: false,
             earlier: None,
             retry_at: Time(0),
+            is_repeating: false,
+            mount: None,
             pacing: Pacing::default(),
             reported: None,
         }
@@ -104,14 +113,8 @@ impl Writer {
         let batches = self.pacing.batches(environment);
         let next = match self.try_step(now, batches) {
             Ok(next) => next,
-            Err(error) if error.is_transient() => {
-                self.status.activity = error.to_activity(&self.orders.parts.root);
-                self.retry_at = now + self.pacing.record_failure();
-                self.retry_at
-            }
             Err(error) => {
-                self.handle_error(&error, batches);
-                self.retry_at = now + RETRY_DELAY;
+                self.retry_at = now + self.handle_error(error, batches);
                 self.retry_at
             }
         };
@@ -159,7 +162,7 @@ impl Writer {
             }
             State::Admission(admission) => {
                 let decision = admission.step(now, orders, batches.environment())?;
-                return Ok(self.handle_decision(now, decision));
+                return Ok(self.handle_decision(now, decision, batches.environment().storage()));
             }
             State::Session(session) => {
                 let pending = unhandled_parts(orders, &self.status);
@@ -172,11 +175,14 @@ impl Writer {
     }
 
     /// Acts on the `decision` of an admission step, and returns the time of the next step.
-    fn handle_decision(&mut self, now: Time, decision: Decision) -> Time {
+    fn handle_decision(&mut self, now: Time, decision: Decision, storage: &dyn Storage) -> Time {
         self.record_success();
         match decision {
             Decision::Undecided => {}
-            Decision::Acquired(lease) => self.state = State::Session(Session::new(*lease).into()),
+            Decision::Acquired(lease) => {
+                self.mount = storage.identify_mount();
+                self.state = State::Session(Session::new(*lease).into());
+            }
             Decision::Wait(job) => {
                 self.status.activity = WriterActivity::Waiting(format!(
                     "job {job} of an earlier or another cluster holds the lease of {}, which is \
@@ -190,10 +196,11 @@ impl Writer {
         now
     }
 
-    /// Records that a step has succeeded, which ends a stall.
+    /// Records that a step has succeeded, which ends the failure of a repeated step.
     fn record_success(&mut self) {
         self.pacing.record_success();
-        if matches!(self.status.activity, WriterActivity::Stalled { .. }) {
+        if self.is_repeating {
+            self.is_repeating = false;
             self.status.activity = WriterActivity::Working;
         }
     }
@@ -201,9 +208,8 @@ impl Writer {
     /// Updates the status with the `progress` of the last step, and returns the time of the next
     /// step.
     ///
-    /// A failure that is not transient stays in the status until rows are written, or a stall
-    /// replaces it. A new table lease does not clear it, because a full disk may have room for a
-    /// lease.
+    /// A failure that has made the writer start over stays in the status until rows are written. A
+    /// new table lease does not clear it, because the writer may fail in the same way again.
     fn handle_progress(&mut self, now: Time, progress: Progress) -> Time {
         // A renewal may succeed while the storage still refuses the step that has failed.
         if !matches!(progress, Progress::Renewing) {
@@ -245,27 +251,38 @@ impl Writer {
         self.state = State::Ended;
     }
 
-    /// Reports `error`, and starts over by acquiring the table lease again. If no retry can help,
-    /// releases the lease and ends instead.
-    fn handle_error(&mut self, error: &WriteError, batches: Batches) {
-        let activity = error.to_activity(&self.orders.parts.root);
-        // A failed access may still have taken effect, so the session no longer knows the files.
-        let state = std::mem::replace(&mut self.state, State::Admission(Box::default()));
-        if !matches!(activity, WriterActivity::Refused(_)) {
-            self.status.activity = activity;
-            return;
+    /// Reports `error`, and prepares to repeat the step, starts over, or ends. Returns the pause
+    /// before the next step.
+    fn handle_error(&mut self, mut error: WriteError, batches: Batches) -> Duration {
+        let storage = batches.environment().storage();
+        // A mount may return, but a deleted table does not.
+        if matches!(error, WriteError::LeaseMissing)
+            && self.mount.is_some_and(|mount| storage.identify_mount() == Some(mount))
+        {
+            error = WriteError::Deleted;
         }
-        if let State::Session(mut session) = state {
-            // If this fails, the next run waits for the table lease to expire.
+        self.status.activity = error.to_activity(&self.orders);
+        let is_refused = matches!(self.status.activity, WriterActivity::Refused(_));
+        let is_final = is_refused || matches!(self.status.activity, WriterActivity::Denied(_));
+        self.is_repeating = error.is_repeatable() && !is_final;
+        if self.is_repeating {
+            return self.pacing.record_failure();
+        }
+        let next = if is_final { State::Ended } else { State::Admission(Box::default()) };
+        if let State::Session(mut session) = std::mem::replace(&mut self.state, next) {
             let lease = &mut session.destination.lease;
-            lease.release(None);
-            while !lease.is_idle() {
-                if lease.step(batches).is_err() {
-                    break;
+            if is_refused {
+                // If this fails, the next run waits for the table lease to expire.
+                lease.release(None);
+                while !lease.is_idle() {
+                    if lease.step(batches).is_err() {
+                        break;
+                    }
                 }
             }
+            lease.discard_staged(storage);
         }
-        self.end(activity);
+        RETRY_DELAY
     }
 }
 

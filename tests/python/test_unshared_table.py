@@ -73,14 +73,24 @@ def test_a_client_that_may_only_read_does_not_accept_another_table(start_nodes):
     assert result.returncode == 1 and "A mount is probably missing" in result.stderr
 
 
-def test_the_table_goes_to_the_shared_disk_even_if_the_client_lacks_the_path(start_nodes):
+def test_the_client_decides_between_nodes_that_disagree_or_the_job_is_refused(start_nodes):
     node = start_nodes("disk", "own", "disk")
-    Path("laptop").mkdir()
     for number in range(4):
-        for view in ["disk", "laptop"]:
-            out = f"disk/tables/{view}-{number}/"
-            result = run(*in_mount_namespace(view, "disk"), *infer(node, out=out))
-            assert result.returncode == 0 and "_manifest.json" in os.listdir(out)
-            assert ("as node" in result.stdout) == (view == "laptop")
+        out = f"disk/tables/{number}/"
+        result = run(*infer(node, out=out))
+        assert result.returncode == 0 and "_manifest.json" in os.listdir(out)
+    Path("laptop").mkdir()
+    result = run(*in_mount_namespace("laptop", "disk"), *infer(node))
+    assert result.returncode == 1 and "do not see the same" in result.stderr
+    assert "n0, n2" in result.stderr and "n1" in result.stderr
     wait_until(lambda: not markers("disk") and entries("own") == ["tables"])
-    assert entries("laptop") == []
+    assert entries("laptop") == [] and not Path("disk/tables/new").exists()
+
+
+def test_nodes_that_agree_write_the_table_of_a_client_that_lacks_the_path(start_nodes):
+    node = start_nodes("disk", "disk")
+    Path("laptop").mkdir()
+    result = run(*in_mount_namespace("laptop", "disk"), *infer(node))
+    assert result.returncode == 0 and "as node" in result.stdout
+    assert "_manifest.json" in os.listdir("disk/tables/new/colors")
+    wait_until(lambda: not markers("disk"))

@@ -7,7 +7,8 @@
 //! `takeovers` stops the writer at every step. `staging` has the threads that write the parts of
 //! workers, and `crash_points` stops a node at each step of such a part. `slow_storage`, `costs`
 //! and `damage` give a lone writer a throttled storage, many parts, and damaged parts. `mounts` has
-//! the inspections, and the nodes that have a disk of their own at the destination.
+//! the inspections, and the nodes that have a disk of their own at the destination. `outages` has
+//! the destinations that stop working for good.
 
 mod checks;
 mod costs;
@@ -16,6 +17,7 @@ mod damage;
 mod dataset;
 mod lone_writer;
 mod mounts;
+mod outages;
 mod scripts;
 mod slow_storage;
 mod staging;

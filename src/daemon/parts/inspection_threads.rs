@@ -96,7 +96,10 @@ fn remove(writable: &Writable, marker: &PlacedMarker) {
     for attempt in 0..REMOVAL_ATTEMPTS {
         match writable.remove_marker(marker) {
             // In a directory with the sticky bit, only the client may remove its marker.
-            Ok(()) | Err(StorageError::Missing | StorageError::Denied(_)) => return,
+            Ok(())
+            | Err(StorageError::Missing | StorageError::Denied(_) | StorageError::Unusable(_)) => {
+                return;
+            }
             Err(error) => {
                 log::debug!("cannot remove {}/{}: {error}", marker.directory, marker.file)
             }

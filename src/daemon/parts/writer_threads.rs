@@ -58,8 +58,12 @@ impl WriterThreads {
         if !self.mailboxes.contains_key(&job)
             && let Err(cause) = self.start(orders.clone())
         {
-            let activity =
-                WriterActivity::Denied(format!("cannot write to {}: {cause}", orders.parts.root));
+            let reason = format!("cannot write to {}: {cause}", orders.parts.root);
+            // A job that has started waits for this node to be restarted with `--writable`.
+            let activity = match orders.first_epoch {
+                None => WriterActivity::Denied(reason),
+                Some(_) => WriterActivity::Failing(reason),
+            };
             let status = WriterStatus { generation, activity, ..Default::default() };
             return Some(NodeEvent::Writer(WriterReport { job, status, earlier: None }));
         }

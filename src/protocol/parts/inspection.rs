@@ -6,7 +6,7 @@
 //!    Each node looks for the landmark, or for the job's own table lease if there is one by now.
 //! 3. A table lease may have been copied, and a client may have recorded nothing. So unless the
 //!    client's marker decides, each node also writes a marker, and reports the markers that it
-//!    sees.
+//!    sees. The job goes on only if the nodes agree.
 //!
 //! A *marker* is an empty, hidden file in the destination. If the destination does not exist yet,
 //! the marker is in its nearest ancestor, because only the writer may create directories.
@@ -108,9 +108,6 @@ pub struct InspectionReply {
     pub asked_at: Time,
     /// What the node sees, or why it cannot look.
     pub result: Result<Observation, AccessFault>,
-    /// Whether this process has inspected the destination before the table was open, and has not
-    /// found it [`Sight::Different`]. A process that has come later may have a copy of the table.
-    pub has_seen_start: bool,
 }
 
 /// What a node sees at a destination.

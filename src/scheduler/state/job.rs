@@ -53,7 +53,7 @@ pub struct Job {
     /// Whether the job was cancelled or has failed. It then accepts no further rows.
     pub cancelled: bool,
     /// Why the job has failed.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
     /// The inputs. Their list is freed when the job ends.
     pub inputs: Inputs,
     /// Number of inputs. It grows while they are listed.

@@ -110,7 +110,7 @@ impl Disk {
             _ => Ok(self.observe(request)),
         };
         let InspectionRequest { job, asked_at, .. } = *request;
-        Some(InspectionReply { job, asked_at, result, has_seen_start: false })
+        Some(InspectionReply { job, asked_at, result })
     }
 
     fn observe(&self, request: &InspectionRequest) -> Observation {

@@ -83,7 +83,8 @@ enum Command {
     Pause,
     Resume,
     Cancel,
-    /// `writer NODE working|stalled|throttled [parts_left=N]` has a node report on its table.
+    /// `writer NODE working|stalled|throttled|full|denied [parts_left=N]` has a node report on its
+    /// table.
     Writer(String, String, #[arg(key = "parts_left", optional)] usize),
 
     /// `run TIME`, `run rows=N` and `run` let time pass: that long, until the first job has that
@@ -366,6 +367,8 @@ impl Runner {
             "working" => WriterActivity::Working,
             "stalled" => WriterActivity::Stalled { reason, is_throttled: false },
             "throttled" => WriterActivity::Stalled { reason, is_throttled: true },
+            "full" => WriterActivity::Failing("finds the disk full".into()),
+            "denied" => WriterActivity::Denied("cannot rename".into()),
             other => return Err(format!("there is no activity {other}").into()),
         };
         let writing = self.cluster.job(JOB).writing.as_ref().ok_or("the job has no table")?;

@@ -23,7 +23,7 @@
 //! Deletions are not fenced. That is safe because the name of a deleted file is never used again,
 //! and its content is never needed again: see [`destination`](crate::table::destination).
 //!
-//! An access that fails transiently stays at the front of the queue. The fence holds for a pause of
+//! An access that fails stays at the front of the queue. The fence holds for a pause of
 //! any length, so the access can be repeated without a new table lease.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -39,7 +39,7 @@ use crate::environment::{Storage, StorageError};
 use crate::error::WriteError;
 use crate::settings::Settings;
 use crate::storage::batches::Batches;
-use crate::storage::contents::{Contents, IfForeign, read_json};
+use crate::storage::contents::{Contents, IfForeign, read_json, read_whole};
 
 /// How often the table lease is renewed. A second job that waits for the lease to expire fails as
 /// soon as it sees a renewal, provided that the lease has `is_confirmed` set.
@@ -189,8 +189,13 @@ impl TableLease {
         epoch: u32,
         record: TableLeaseRecord,
     ) -> Result<Option<TableLease>, StorageError> {
-        match storage.create(DestinationFile::TableLease(epoch), &record.encode()) {
+        let file = DestinationFile::TableLease(epoch);
+        let content = record.encode();
+        match storage.create(file, &content) {
             Err(StorageError::Exists) => return Ok(None),
+            // Only the response is lost. Otherwise each such attempt would leave a lease file.
+            Err(StorageError::Unavailable(_))
+                if read_whole(storage, file).is_ok_and(|stored| stored == content) => {}
             result => result?,
         }
         // The first renewal is due at once, so that a missing file permission shows early.
@@ -290,15 +295,12 @@ impl TableLease {
     }
 
     /// Performs the next queued action, or one batch of its files. After an error that is not
-    /// transient, the table lease must not be used any more.
+    /// [repeatable](WriteError::is_repeatable), the table lease must not be used any more.
     pub(crate) fn step(&mut self, batches: Batches) -> Result<(), WriteError> {
         let Some(mut action) = self.actions.pop_front() else { return Ok(()) };
         let result = self.perform(&mut action, batches);
         if result.is_err() || action.has_files() {
             self.actions.push_front(action);
-        }
-        if result.as_ref().is_err_and(|error| !error.is_transient()) {
-            self.discard_staged(batches.environment().storage());
         }
         result
     }

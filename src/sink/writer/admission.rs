@@ -81,7 +81,12 @@ impl Admission {
             Some(lister) => lister,
             None => self.lister.insert(begin_listing(orders, environment)?),
         };
-        let contents = lister.step(environment.storage())?;
+        let contents = match lister.step(environment.storage()) {
+            Err(StorageError::Missing) if orders.first_epoch.is_some() => {
+                return Err(WriteError::LeaseMissing);
+            }
+            result => result?,
+        };
         if contents.is_some() {
             self.lister = None;
         }

@@ -109,7 +109,9 @@ pub(crate) fn adopt(
 fn rename(editor: &mut Editor, parts: &[StagedPart]) -> Result<Adopted, WriteError> {
     let environment = editor.batches.environment();
     let indexes = editor.batches.map(parts, |part| match part.read_index(environment) {
-        Err(WriteError::Storage(StorageError::Missing | StorageError::Denied(_))) => Ok(None),
+        Err(WriteError::Storage(
+            StorageError::Missing | StorageError::Denied(_) | StorageError::Unusable(_),
+        )) => Ok(None),
         result => result,
     });
     // Nothing changes unless all reads have succeeded, so that the step can be repeated.

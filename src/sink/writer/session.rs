@@ -42,8 +42,8 @@ enum Phase {
     Closing(Closing),
 }
 
-/// The state of a writer while it holds one table lease. A step that fails transiently is repeated,
-/// and any other failure ends the session.
+/// The state of a writer while it holds one table lease. A step that fails is repeated if
+/// the error is [repeatable](WriteError::is_repeatable). Any other failure ends the session.
 pub(crate) struct Session {
     pub(crate) destination: Destination,
     phase: Phase,

@@ -89,6 +89,11 @@ impl Storage for BucketDestination {
         }
     }
 
+    fn identify_mount(&self) -> Option<u64> {
+        // A node's store does not change while the node runs.
+        Some(0)
+    }
+
     fn concurrency(&self) -> usize {
         CONCURRENCY
     }
@@ -99,6 +104,7 @@ fn of_s3(error: S3Error) -> StorageError {
         // A conditional write has found the object (412), or has raced with another write (409).
         S3Error::Status { status: 409 | 412, .. } => StorageError::Exists,
         _ if error.code() == Some("NoSuchKey") => StorageError::Missing,
+        _ if error.is_permanent() => StorageError::Unusable(error.into()),
         _ if error.is_full() => StorageError::Full(error.into()),
         S3Error::Status { status: 429 | 503, .. } => StorageError::Throttled(error.into()),
         _ if error.is_transient() => StorageError::Unavailable(error.into()),

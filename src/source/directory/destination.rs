@@ -6,9 +6,10 @@
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::parts::{DestinationFile, hash};
 use dlc_protocol::source::listing::ByteRange;
 use dlc_sink::{Listing, Storage, StorageError, StoredFile};
 use dlc_util::links::{self, IfMissing, LinkError};
@@ -85,7 +86,7 @@ impl DirectoryDestination {
     ) -> Result<File, StorageError> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = rustix::fs::openat(directory, file.to_string(), flags, FILE_MODE);
-        Ok(opened.map_err(of_errno)?.into())
+        Ok(opened.map_err(|cause| of_access(format!("opening {file}"), cause))?.into())
     }
 }
 
@@ -100,7 +101,7 @@ fn open_by_trusted_links(path: &Path, if_missing: IfMissing) -> Result<OwnedFd, 
 fn make_directory(parent: &OwnedFd, name: &Path) -> Result<(), StorageError> {
     match rustix::fs::mkdirat(parent, name, DIRECTORY_MODE) {
         Ok(()) | Err(Errno::EXIST) => sync(parent),
-        Err(cause) => Err(of_errno(cause)),
+        Err(cause) => Err(of_access("creating a directory", cause)),
     }
 }
 
@@ -109,7 +110,7 @@ fn make_directory(parent: &OwnedFd, name: &Path) -> Result<(), StorageError> {
 fn sync(directory: &OwnedFd) -> Result<(), StorageError> {
     match rustix::fs::fsync(directory) {
         Ok(()) | Err(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS) => Ok(()),
-        Err(cause) => Err(of_errno(cause)),
+        Err(cause) => Err(of_access("flushing the directory", cause)),
     }
 }
 
@@ -183,20 +184,11 @@ impl Storage for DirectoryDestination {
 
     fn read(&self, file: DestinationFile, range: ByteRange) -> Result<Vec<u8>, StorageError> {
         let mut opened = Self::open_file(&self.open(&self.path)?, file, open::READ)?;
-        opened.seek(SeekFrom::Start(range.offset)).map_err(of_io)?;
         let mut content = Vec::new();
+        let start = opened.seek(SeekFrom::Start(range.offset));
         // A bad sector affects only this file, so the user must learn its name.
-        opened.take(range.length).read_to_end(&mut content).map_err(|error| {
-            match of_io(error) {
-                StorageError::Unavailable(cause) => {
-                    StorageError::Unavailable(format!("{file}: {cause}").into())
-                }
-                StorageError::Faulty(cause) => {
-                    StorageError::Faulty(format!("{file}: {cause}").into())
-                }
-                error => error,
-            }
-        })?;
+        let read = start.and_then(|_| opened.take(range.length).read_to_end(&mut content));
+        read.map_err(|error| of_access(format!("reading {file}"), open::errno(&error)))?;
         Ok(content)
     }
 
@@ -204,18 +196,18 @@ impl Storage for DirectoryDestination {
         let directory = self.open(&self.path)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let mut file = Self::open_file(&directory, name, flags)?;
-        if let Err(error) = file.write_all(content).and_then(|()| file.sync_all()) {
-            // Remove the partial file, so that failed attempts do not pile up on a full disk.
+        let written = file.write_all(content).and_then(|()| file.sync_all());
+        let written = written.map_err(|error| of_access("writing a file", open::errno(&error)));
+        written.and_then(|()| sync(&directory)).inspect_err(|_| {
+            // The files of failed attempts must not pile up, least of all on a full disk.
             let _ = rustix::fs::unlinkat(&directory, name.to_string(), AtFlags::empty());
-            return Err(of_io(error));
-        }
-        sync(&directory)
+        })
     }
 
     fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {
         let directory = self.open(&self.path)?;
         let move_to = |target: &OwnedFd, name: &str| {
-            rustix::fs::renameat(&directory, from.to_string(), target, name).map_err(of_errno)?;
+            rustix::fs::renameat(&directory, from.to_string(), target, name).map_err(of_rename)?;
             sync(target)
         };
         let path = to.to_string();
@@ -230,8 +222,19 @@ impl Storage for DirectoryDestination {
         let directory = self.open(&self.path)?;
         match rustix::fs::unlinkat(&directory, file.to_string(), AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => sync(&directory),
-            Err(cause) => Err(of_errno(cause)),
+            Err(cause) => Err(of_access("deleting a file", cause)),
         }
+    }
+
+    fn identify_mount(&self) -> Option<u64> {
+        // A mount at or above the parent determines the parent's inode. A mount at the destination
+        // itself shows in its device.
+        let parent = self.path.parent()?.metadata().ok()?;
+        let device = match self.path.symlink_metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => parent.dev(),
+            _ => self.path.metadata().ok()?.dev(),
+        };
+        Some(hash(&(parent.dev(), parent.ino(), device)))
     }
 
     fn concurrency(&self) -> usize {
@@ -246,48 +249,71 @@ pub(crate) enum WriteFault {
         "it is outside the writable directories, or a symbolic link leads there: see --writable"
     )]
     NotWritable,
-    #[error("its disk is full, or a quota is reached: free some space, and the job continues")]
+    #[error("its disk is full, or a quota is reached: free some space")]
     Full,
-    #[error(
-        "{0}: check that this node's user may read, create and delete all files in and below it"
-    )]
-    Forbidden(Errno),
-    #[error("{0}: check its disk or mount")]
-    Io(Errno),
+    #[error("{access} fails with \"{cause}\": {remedy}")]
+    Access { access: String, cause: Errno, remedy: &'static str },
     #[error(transparent)]
     Root(RootError),
 }
 
 impl From<WriteFault> for StorageError {
     fn from(fault: WriteFault) -> StorageError {
-        match fault {
-            WriteFault::Full => StorageError::Full(fault.into()),
-            // XFS and ext4 report a wrong checksum and a corrupt structure with the last two.
-            WriteFault::Io(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => {
-                StorageError::Faulty(fault.into())
-            }
-            WriteFault::Io(_) => StorageError::Unavailable(fault.into()),
-            _ => StorageError::Denied(fault.into()),
-        }
+        StorageError::Denied(fault.into())
     }
 }
 
-fn of_errno(cause: Errno) -> StorageError {
+const CHECK_DISK: &str = "check its disk or mount";
+const CHECK_RIGHTS: &str =
+    "check that this node's user may read, create, rename and delete all files in and below it";
+const CHECK_PATH: &str =
+    "choose a path for --out that can be a directory, with no file or broken link on the way";
+const CHOOSE_SHORTER_PATH: &str = "choose a shorter path for --out";
+const MOUNT_WRITABLE: &str = "mount it for writing, or choose another directory for --out";
+const CHOOSE_FILE_SYSTEM: &str = "its file system cannot hold a table, so choose another \
+    directory for --out. If it is a mounted bucket, use its address s3://BUCKET/PREFIX/";
+
+/// Classifies the `cause` for which an `access`, such as "deleting a file", has failed.
+fn of_access(access: impl Into<String>, cause: Errno) -> StorageError {
+    let fault = |remedy| WriteFault::Access { access: access.into(), cause, remedy }.into();
     match cause {
         Errno::EXIST => StorageError::Exists,
         Errno::NOENT => StorageError::Missing,
-        Errno::NOSPC | Errno::DQUOT => WriteFault::Full.into(),
-        // `openat2` gives this error for a path that escapes its base directory.
-        Errno::XDEV => WriteFault::NotWritable.into(),
-        Errno::ACCESS
-        | Errno::PERM
-        | Errno::ROFS
-        | Errno::NOTDIR
-        | Errno::ISDIR
-        | Errno::LOOP
-        | Errno::NAMETOOLONG => WriteFault::Forbidden(cause).into(),
-        _ => WriteFault::Io(cause).into(),
+        Errno::NOSPC | Errno::DQUOT => StorageError::Full(WriteFault::Full.into()),
+        Errno::ACCESS | Errno::PERM => StorageError::Denied(fault(CHECK_RIGHTS)),
+        Errno::ROFS => StorageError::Unusable(fault(MOUNT_WRITABLE)),
+        Errno::NOTDIR | Errno::ISDIR | Errno::LOOP => StorageError::Unusable(fault(CHECK_PATH)),
+        Errno::NAMETOOLONG => StorageError::Unusable(fault(CHOOSE_SHORTER_PATH)),
+        Errno::NOSYS
+        | Errno::NOTSUP
+        | Errno::INVAL
+        | Errno::XDEV
+        | Errno::ILSEQ
+        | Errno::FBIG
+        | Errno::MLINK => StorageError::Unusable(fault(CHOOSE_FILE_SYSTEM)),
+        // XFS and ext4 report a wrong checksum and a corrupt structure with the last two.
+        Errno::IO | Errno::BADMSG | Errno::UCLEAN => StorageError::Faulty(fault(CHECK_DISK)),
+        _ => StorageError::Unavailable(fault(CHECK_DISK)),
     }
+}
+
+/// Classifies an error on the way to the destination, or in its listing.
+fn of_errno(cause: Errno) -> StorageError {
+    // `openat2` gives this error for a path that escapes its base directory.
+    if cause == Errno::XDEV {
+        return WriteFault::NotWritable.into();
+    }
+    of_access("reading the directory", cause)
+}
+
+fn of_rename(cause: Errno) -> StorageError {
+    let access = "renaming a file";
+    // Some mounts of buckets cannot rename onto an existing file, as each renewal of a lease does.
+    if cause == Errno::EXIST {
+        let fault = WriteFault::Access { access: access.into(), cause, remedy: CHOOSE_FILE_SYSTEM };
+        return StorageError::Unusable(fault.into());
+    }
+    of_access(access, cause)
 }
 
 fn of_root(error: RootError) -> StorageError {

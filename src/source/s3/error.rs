@@ -5,6 +5,10 @@ use super::pagination::PaginationError;
 use super::responses::is_full;
 use super::roles::RoleError;
 
+/// The error codes that no repetition of a request changes.
+const PERMANENT_CODES: [&str; 5] =
+    ["EntityTooLarge", "InvalidBucketName", "KeyTooLongError", "NoSuchBucket", "NotImplemented"];
+
 /// Why a request to the store has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum S3Error {
@@ -84,6 +88,15 @@ impl S3Error {
             | S3Error::Config(_)
             | S3Error::Pagination(_)
             | S3Error::NotS3(_) => false,
+        }
+    }
+
+    /// Returns whether neither time nor other rights would help: the bucket is gone, or the store
+    /// cannot do what was asked.
+    pub(crate) fn is_permanent(&self) -> bool {
+        match self {
+            S3Error::Status { status: 405 | 411 | 413 | 501, .. } | S3Error::Pagination(_) => true,
+            _ => self.code().is_some_and(|code| PERMANENT_CODES.contains(&code)),
         }
     }
 

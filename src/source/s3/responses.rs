@@ -142,7 +142,7 @@ impl Refusal<'_> {
                 self.advice_on_object()
             }
             (status, code) if is_full(status, code) => "it is full, so free some space",
-            (501, _) if self.action == Action::Write => {
+            (405 | 501, _) | (_, "NotImplemented") if self.action == Action::Write => {
                 "it must support conditional writes (If-None-Match) and copies, so update it"
             }
             (403, code) if self.action == Action::Write && !CREDENTIAL_CODES.contains(&code) => {

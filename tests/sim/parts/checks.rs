@@ -333,6 +333,8 @@ impl Sim {
             JobStatus::Completed if !self.parts.history.has_completed(night) => {
                 Err(format!("job {id} has completed without a manifest"))
             }
+            // The tests in `mounts` check which of their jobs fail, and why.
+            JobStatus::Failed if !self.parts.own_disks.is_empty() && job.row_count == 0 => Ok(()),
             JobStatus::Failed
                 if !self.shares.was_unusable && !self.parts.history.outages.contains(&night) =>
             {

@@ -1,5 +1,6 @@
 //! The inspections of the destination, and scenarios in which a node lacks the shared mount. Such a
-//! node must never become the writer, and must leave nothing on its own disk.
+//! node must never become the writer, and must leave nothing on its own disk. If only the other nodes
+//! could tell that it is wrong, the job is refused.
 
 use std::time::Duration;
 
@@ -8,8 +9,10 @@ use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::parts::{
     DestinationFile, Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, Sight,
 };
+use dlc_protocol::types::JobId;
 use dlc_sink::{Site, Storage as _, newest_table_lease};
 
+use super::outages::failure_of;
 use super::storage::MemoryStorage;
 use super::{Night, Parts, ROOT};
 use crate::event_loop::Sim;
@@ -127,12 +130,18 @@ fn has_marker(storage: &MemoryStorage) -> bool {
     storage.files.read().keys().any(|file| matches!(file, DestinationFile::Marker { .. }))
 }
 
-fn complete(mut sim: Sim, stray: HostId) -> Sim {
+/// Runs all nights. The `refused` nights must fail and name `stray`, and the others must complete.
+fn complete(mut sim: Sim, stray: HostId, refused: &[u64]) -> Sim {
     sim.run();
     if let Some(violation) = &sim.violation {
         panic!("node-{stray} lacks the mount: {violation}");
     }
-    assert_eq!(sim.parts.history.completed_count(), NIGHTS.len(), "node-{stray}");
+    assert_eq!(sim.parts.history.completed_count(), NIGHTS.len() - refused.len(), "node-{stray}");
+    for night in refused {
+        let failure = failure_of(&sim, JobId(*night)).expect("the job has failed");
+        let sides = [format!("visible on node-{stray} is"), format!("missing on node-{stray}.")];
+        assert!(sides.iter().any(|side| failure.contains(side)), "node-{stray}: {failure}");
+    }
     assert!(!has_marker(&sim.parts.storage) && !has_marker(&sim.parts.own_disks[&stray]));
     sim
 }
@@ -141,11 +150,12 @@ fn complete(mut sim: Sim, stray: HostId) -> Sim {
 fn a_node_without_the_mount_neither_opens_nor_takes_over_the_table() {
     for stray in WRITING_NODES {
         let mut sim = cluster_with_own_disk(stray);
-        for at in NIGHTS {
+        for at in [NIGHTS[0], NIGHTS[2]] {
             sim.after(at, crash_writer);
         }
-        let sim = complete(sim, stray);
-        assert_eq!(sim.counter("crashes of the writer"), NIGHTS.len() as u64);
+        // The client of the second night records no landmark.
+        let sim = complete(sim, stray, &[1]);
+        assert_eq!(sim.counter("crashes of the writer"), 2);
         assert!(sim.parts.own_disks[&stray].files.read().is_empty());
     }
 }
@@ -157,6 +167,7 @@ fn a_copy_of_the_table_on_a_node_s_own_disk_is_not_continued() {
         for at in &NIGHTS[1..] {
             sim.after(*at - Duration::from_secs(1), move |sim| copy_table(sim, stray));
         }
-        complete(sim, stray);
+        // The copy has the table lease that the client of the third night records.
+        complete(sim, stray, &[1, 2]);
     }
 }

@@ -24,8 +24,8 @@ fn runs_complete_under_one_lease_each_if_a_third_of_the_requests_fail() {
         let storage = MemoryStorage::new(4);
         let mut history = History::default();
         for number in 0..7 {
-            // A table lease whose creation has seemed to fail is taken over, so it is acquired
-            // first.
+            // A table lease whose creation has seemed to fail is taken over if it cannot be read
+            // either, so it is acquired first.
             storage.throttle(0, seed);
             storage.plan(Mishap::None);
             let mut run = Run::new(Coordinator::new(Night::new(seed, number)));

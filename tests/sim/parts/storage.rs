@@ -29,6 +29,19 @@ pub enum Mishap {
     ResponseLost,
 }
 
+/// A fault that lasts until it is repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Defect {
+    /// No request is answered.
+    Down,
+    /// The disk has room for table leases, but not for parts.
+    NearlyFull,
+    CannotRename,
+    MayNotDelete,
+    /// Each new table lease is stored, but the response is lost.
+    LosesLeaseResponses,
+}
+
 /// The accesses that a storage has been asked for, whether or not they have failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Costs {
@@ -53,6 +66,9 @@ struct Throttle {
 #[derive(Default)]
 struct Journal {
     mishap: Mishap,
+    defect: Option<Defect>,
+    /// The result of [`Storage::identify_mount`].
+    mount: u64,
     throttle: Option<Throttle>,
     changes: Vec<String>,
     /// The digest of each part that has ever been written or deleted.
@@ -66,6 +82,9 @@ impl Journal {
     /// Counts a request, and decides whether it fails before it has any effect.
     fn admit(&mut self) -> Result<(), StorageError> {
         self.costs.requests += 1;
+        if self.defect == Some(Defect::Down) {
+            return Err(StorageError::Unavailable("no route".into()));
+        }
         let Some(Throttle { percent, rng }) = &mut self.throttle else { return Ok(()) };
         if rng.below(100) >= *percent {
             return Ok(());
@@ -113,6 +132,23 @@ impl MemoryStorage {
 
     pub fn plan(&self, mishap: Mishap) {
         self.journal.lock().mishap = mishap;
+    }
+
+    pub fn set_defect(&self, defect: Option<Defect>) {
+        self.journal.lock().defect = defect;
+    }
+
+    fn has_defect(&self, defect: Defect) -> bool {
+        self.journal.lock().defect == Some(defect)
+    }
+
+    pub fn set_mount(&self, mount: u64) {
+        self.journal.lock().mount = mount;
+    }
+
+    pub fn count_table_leases(&self) -> usize {
+        let files = self.files.read();
+        files.keys().filter(|file| matches!(file, DestinationFile::TableLease(_))).count()
     }
 
     /// Makes `percent` of all further requests fail, as `seed` chooses.
@@ -246,6 +282,14 @@ impl Storage for MemoryStorage {
     }
 
     fn create(&self, file: DestinationFile, content: &[u8]) -> Result<(), StorageError> {
+        if self.has_defect(Defect::NearlyFull) && content.starts_with(b"PAR1") {
+            return Err(StorageError::Full("no space left".into()));
+        }
+        if self.has_defect(Defect::LosesLeaseResponses)
+            && matches!(file, DestinationFile::TableLease(_))
+        {
+            self.plan(Mishap::ResponseLost);
+        }
         self.change(format!("creates {file}"), file, |files| {
             if files.contains_key(&file) {
                 return Err(StorageError::Exists);
@@ -256,6 +300,9 @@ impl Storage for MemoryStorage {
     }
 
     fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {
+        if self.has_defect(Defect::CannotRename) {
+            return Err(StorageError::Unusable("renaming is not implemented".into()));
+        }
         self.change(format!("renames {from} to {to}"), to, |files| {
             let content = files.remove(&from).ok_or(StorageError::Missing)?;
             files.insert(to, content);
@@ -264,10 +311,17 @@ impl Storage for MemoryStorage {
     }
 
     fn delete(&self, file: DestinationFile) -> Result<(), StorageError> {
+        if self.has_defect(Defect::MayNotDelete) {
+            return Err(StorageError::Denied("deleting is forbidden".into()));
+        }
         self.change(format!("deletes {file}"), file, |files| {
             files.remove(&file);
             Ok(())
         })
+    }
+
+    fn identify_mount(&self) -> Option<u64> {
+        Some(self.journal.lock().mount)
     }
 
     fn concurrency(&self) -> usize {

@@ -1,13 +1,12 @@
 //! Finds the node that may become a job's next writer, by having the candidates inspect the
 //! destination. See [`Landmark`].
 //!
-//! If the client's marker is conclusive, any node that sees it may write. Otherwise the nodes
-//! *vote*: each writes a marker, and a node's *support* is the number of nodes that see its marker,
-//! including itself. The *voters* are all candidates that may have the right directory. A node
-//! that has not answered is a voter too, so that a hung mount gives no majority to a local disk.
+//! If the client's marker is conclusive, any node that sees it may write. Otherwise the nodes must
+//! agree: each writes a marker, and all *peers* must see the marker of the preferred node. The
+//! peers are the candidates that answer, and that may have the right directory. Spot workers are
+//! peers only if no other node is. Nodes that disagree get a refusal, and no majority decides.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_protocol::parts::{
@@ -20,20 +19,20 @@ use dlc_protocol::types::{JobId, NodeId, Time};
 use crate::Retransmitter;
 use crate::leader::outbox::{Outbox, SchedulerOutput};
 
-/// The bounds of the interval between two requests to a node, which doubles with each round. A vote
-/// usually needs two rounds, because the first node to answer has not seen the later markers.
+/// The bounds of the interval between two requests to a node, which doubles with each round. Nodes
+/// often agree only in round two, because the first node to answer has not seen the later markers.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// How long the search waits for a node that it prefers, before it takes another node.
 const PREFERENCE_TIME: Duration = Duration::from_secs(2);
 /// How late a node may see a file, as with the attribute cache of NFS. The search neither gives up
-/// nor overrules a silent node before this time.
+/// nor leaves out a silent node before this time.
 const VISIBILITY_TIME: Duration = Duration::from_secs(10);
 /// If the writer is stalled, an answer counts for this long after its request. A slower answer
 /// shows that the storage is slow for everybody.
 const FRESHNESS: Duration = Duration::from_secs(3);
 /// Maximum number of nodes that a message names.
-const NAMED_NODES_MAX: usize = 3;
+const NAMED_NODES_MAX: usize = 10;
 
 /// A live node whose `--writable` covers the destination.
 #[derive(Clone, Copy)]
@@ -43,7 +42,7 @@ pub(super) struct Candidate<'a> {
     pub(super) writable: &'a [String],
     /// Whether the node has `--worker`, and so may vanish at any time.
     pub(super) is_spot: bool,
-    /// Whether the node may be chosen. A node that has failed as the writer only votes.
+    /// Whether the node may be chosen. A node that has failed as the writer is only a peer.
     pub(super) is_eligible: bool,
 }
 
@@ -76,12 +75,12 @@ impl Vacancy<'_> {
         self.first_epoch.is_none() && writable.any(|path| is_below(directory, path))
     }
 
-    fn needs_vote(&self) -> bool {
+    fn needs_agreement(&self) -> bool {
         self.candidates.len() > 1 && !self.has_conclusive_marker()
     }
 
     fn request(&self, now: Time, node: &NodeId) -> InspectionRequest {
-        let needs_marker = self.needs_vote() || self.is_writer_stalled;
+        let needs_marker = self.needs_agreement() || self.is_writer_stalled;
         InspectionRequest {
             job: self.job,
             generation: self.generation,
@@ -101,7 +100,7 @@ pub(super) enum Finding {
     Chosen(NodeId),
     /// No node qualifies yet, but a node that is silent or late still may.
     Pending,
-    /// All nodes have answered, and none qualifies.
+    /// No node qualifies, and no answer that is still to come would change that.
     Hopeless,
 }
 
@@ -114,6 +113,8 @@ pub(super) struct WriterSearch {
     interval: Duration,
     /// The last reply of each node.
     replies: BTreeMap<NodeId, InspectionReply>,
+    /// The preferred node, and since when its marker has existed for the peers to see.
+    nominee: Option<(NodeId, Time)>,
     /// Why no node qualifies, once the search has taken long enough to be worth a message.
     problem: Option<String>,
 }
@@ -126,6 +127,7 @@ impl WriterSearch {
             round: Retransmitter::default(),
             interval: INTERVAL_MIN,
             replies: BTreeMap::new(),
+            nominee: None,
             problem: None,
         }
     }
@@ -140,8 +142,12 @@ impl WriterSearch {
     }
 
     pub(super) fn handle_reply(&mut self, node: &NodeId, reply: InspectionReply) {
-        let earliest = self.replies.get(node).map_or(self.started, |last| last.asked_at);
-        if reply.asked_at >= earliest {
+        let last = self.replies.get(node);
+        let is_outdated = reply.asked_at < last.map_or(self.started, |last| last.asked_at);
+        // A node that has disagreed must not drop out because one request of its own has failed.
+        let is_less_informative = last.is_some_and(|last| last.result.is_ok())
+            && reply.result.as_ref().is_err_and(|fault| !fault.is_denied);
+        if !is_outdated && !is_less_informative {
             self.replies.insert(node.clone(), reply);
         }
     }
@@ -158,16 +164,20 @@ impl WriterSearch {
 
     /// Judges the replies so far.
     pub(super) fn evaluate(&mut self, now: Time, vacancy: &Vacancy) -> Finding {
-        let ballot = Ballot::new(self, now, vacancy);
-        let finding = match ballot.first_qualified().or_else(|| ballot.best_remaining()) {
-            Some(node) => Finding::Chosen(node.clone()),
-            None if ballot.is_hopeless() => Finding::Hopeless,
-            None => Finding::Pending,
+        let answers = Answers::new(&self.replies, self.started, now, vacancy);
+        let nominee = answers.nominee();
+        self.nominee.take_if(|(earlier, _)| Some(&*earlier) != nominee);
+        let (finding, problem) = match nominee {
+            Some(node) => {
+                let (_, since) = self.nominee.get_or_insert((node.clone(), now));
+                (answers.judge(node, *since), answers.explain_disagreement(node))
+            }
+            None => (answers.judge_without_nominee(), None),
         };
         self.problem = match finding {
             Finding::Chosen(_) => None,
-            Finding::Pending if ballot.elapsed < PREFERENCE_TIME => None,
-            Finding::Pending | Finding::Hopeless => Some(ballot.explain()),
+            Finding::Pending if answers.elapsed < PREFERENCE_TIME => None,
+            Finding::Pending | Finding::Hopeless => problem.or_else(|| Some(answers.explain())),
         };
         finding
     }
@@ -200,85 +210,91 @@ impl<'a> Entry<'a> {
         self.fault().is_some_and(|fault| fault.is_denied)
     }
 
+    fn lease(&self) -> Option<&'a TableLeaseStamp> {
+        self.observation()?.lease.as_ref()
+    }
+
+    /// Returns whether the node has not answered, or only with a fault that may pass.
+    fn is_silent(&self) -> bool {
+        self.observation().is_none() && !self.is_denied()
+    }
+
+    /// Returns whether the node has answered a request from `since` on.
+    fn has_answered(&self, since: Time) -> bool {
+        self.reply.is_some_and(|reply| reply.asked_at >= since)
+    }
+
     /// Returns whether the node has answered a request from `since` on, and has met no fault that
     /// may pass.
     fn is_final(&self, since: Time) -> bool {
-        let is_recent = self.reply.is_some_and(|reply| reply.asked_at >= since);
-        is_recent && self.fault().is_none_or(|fault| fault.is_denied)
-    }
-
-    fn is_voter(&self) -> bool {
-        match self.sight() {
-            Some(sight) => matches!(sight, Sight::Same | Sight::Unknown),
-            None => !self.is_denied(),
-        }
+        self.has_answered(since) && self.fault().is_none_or(|fault| fault.is_denied)
     }
 }
 
 /// The replies of a search, as they stand at one moment.
-struct Ballot<'a> {
+struct Answers<'a> {
     vacancy: &'a Vacancy<'a>,
     /// One entry per candidate, the most preferred first.
     entries: Vec<Entry<'a>>,
-    /// The number of nodes that see each marker.
-    support: BTreeMap<MarkerId, usize>,
-    voter_count: usize,
+    /// The [recency](TableLeaseStamp::recency) of the newest table lease that is seen of each run.
+    newest_leases: BTreeMap<&'a str, (u32, u64)>,
     has_conclusive_marker: bool,
     started: Time,
     elapsed: Duration,
 }
 
-impl<'a> Ballot<'a> {
-    fn new(search: &'a WriterSearch, now: Time, vacancy: &'a Vacancy<'a>) -> Ballot<'a> {
+impl<'a> Answers<'a> {
+    fn new(
+        replies: &'a BTreeMap<NodeId, InspectionReply>,
+        started: Time,
+        now: Time,
+        vacancy: &'a Vacancy<'a>,
+    ) -> Answers<'a> {
         let is_valid = |reply: &&InspectionReply| {
             !vacancy.is_writer_stalled || now.since(reply.asked_at) < FRESHNESS
         };
         let entries = Vec::from_iter(vacancy.candidates.iter().map(|candidate| Entry {
             candidate: *candidate,
-            reply: search.replies.get(candidate.name).filter(is_valid),
+            reply: replies.get(candidate.name).filter(is_valid),
         }));
-        let mut support = BTreeMap::new();
-        for observation in entries.iter().filter_map(Entry::observation) {
-            for marker in &observation.markers {
-                *support.entry(*marker).or_default() += 1;
-            }
+        let mut newest_leases = BTreeMap::new();
+        for lease in entries.iter().filter_map(Entry::lease) {
+            let newest = newest_leases.entry(lease.run.as_str()).or_default();
+            *newest = lease.recency().max(*newest);
         }
-        Ballot {
+        Answers {
             vacancy,
-            voter_count: entries.iter().filter(|entry| entry.is_voter()).count(),
             entries,
-            support,
+            newest_leases,
             has_conclusive_marker: vacancy.has_conclusive_marker(),
-            started: search.started,
-            elapsed: now.since(search.started),
+            started,
+            elapsed: now.since(started),
         }
     }
 
-    fn support(&self, entry: &Entry) -> usize {
-        let marker = MarkerId::of_node(entry.candidate.name, self.vacancy.generation);
-        self.support.get(&marker).copied().unwrap_or(0)
-    }
-
-    /// Returns whether the node's own reply speaks for it, whatever the other nodes see.
-    fn is_fit(&self, entry: &Entry) -> bool {
-        let has_right_sight = match entry.sight() {
-            Some(Sight::Same) => true,
-            Some(Sight::Unknown) => !self.has_conclusive_marker,
+    /// Returns whether the node has answered, and may have the right directory.
+    fn may_see_destination(&self, entry: &Entry) -> bool {
+        // A copy of the table lacks the later renewals of its table lease.
+        let has_copy = entry
+            .lease()
+            .is_some_and(|lease| lease.recency() < self.newest_leases[lease.run.as_str()]);
+        match entry.sight() {
+            Some(Sight::Same) => !has_copy,
+            Some(Sight::Unknown) => !has_copy && !self.has_conclusive_marker,
             Some(Sight::Different | Sight::Superseded) | None => false,
-        };
-        entry.candidate.is_eligible && has_right_sight && entry.fault().is_none()
+        }
     }
 
-    /// Returns the most preferred node that sees the client's marker, or has a majority.
-    fn first_qualified(&self) -> Option<&'a NodeId> {
-        let needs_vote = self.vacancy.needs_vote();
+    /// Returns the most preferred node whose own reply speaks for it, unless a better node may
+    /// still answer.
+    fn nominee(&self) -> Option<&'a NodeId> {
         let is_early = self.elapsed < PREFERENCE_TIME;
         let mut may_get_ordinary_node = false;
         for entry in self.entries.iter().filter(|entry| entry.candidate.is_eligible) {
             if is_early && entry.candidate.is_spot && may_get_ordinary_node {
                 return None;
             }
-            if self.is_fit(entry) && (!needs_vote || 2 * self.support(entry) > self.voter_count) {
+            if self.may_see_destination(entry) && entry.fault().is_none() {
                 return Some(entry.candidate.name);
             }
             if is_early && entry.reply.is_none() {
@@ -289,60 +305,81 @@ impl<'a> Ballot<'a> {
         None
     }
 
-    /// Returns the node that writes although none has a majority, once waiting no longer helps.
-    fn best_remaining(&self) -> Option<&'a NodeId> {
-        let has_silent_node = self.entries.iter().any(|entry| entry.reply.is_none());
-        if self.elapsed < if has_silent_node { VISIBILITY_TIME } else { PREFERENCE_TIME } {
-            return None;
+    /// Returns the peers, and the silent nodes that would be peers if they answered.
+    fn possible_peers(&self) -> Vec<&Entry<'a>> {
+        if !self.vacancy.needs_agreement() {
+            return Vec::new();
         }
-        let fit = self.entries.iter().filter(|entry| self.is_fit(entry));
-        // Of several equal nodes, `min_by_key` returns the first.
-        let Some(best) = fit.min_by_key(|entry| Reverse(self.rank(entry))) else {
-            return self.witness_of_later_run();
-        };
-        if best.sight() == Some(Sight::Same) {
-            return Some(best.candidate.name);
-        }
-        // A voter that is silent or has a fault can support nobody. So half of all voters are
-        // enough, if they are a majority of the voters that have seen the destination.
-        let support = self.support(best);
-        let seeing =
-            self.entries.iter().filter(|entry| entry.is_voter() && entry.sight().is_some());
-        let is_accepted = 2 * support >= self.voter_count && 2 * support > seeing.count();
-        (is_accepted && self.elapsed >= VISIBILITY_TIME).then_some(best.candidate.name)
+        let is_ordinary_peer =
+            |entry: &Entry| !entry.candidate.is_spot && self.may_see_destination(entry);
+        let has_ordinary_peer = self.entries.iter().any(is_ordinary_peer);
+        let mut peers = Vec::from_iter(&self.entries);
+        peers.retain(|entry| entry.is_silent() || self.may_see_destination(entry));
+        peers.retain(|entry| !entry.candidate.is_spot || !has_ordinary_peer);
+        peers
     }
 
-    /// Orders the nodes by how likely they see the table itself, and not a copy of it.
-    fn rank(&self, entry: &Entry) -> impl Ord + use<> {
-        let lease = entry.observation().and_then(|observation| observation.lease.as_ref());
-        (
-            entry.sight() == Some(Sight::Same),
-            lease.map(TableLeaseStamp::recency),
-            self.support(entry),
-            entry.reply.is_some_and(|reply| reply.has_seen_start),
-        )
+    /// Returns the peers that do not see the marker of `nominee`.
+    fn dissenters(&self, nominee: &NodeId) -> Vec<&Entry<'a>> {
+        let marker = MarkerId::of_node(nominee, self.vacancy.generation);
+        let mut peers = self.possible_peers();
+        peers.retain(|peer| peer.observation().is_some_and(|seen| !seen.markers.contains(&marker)));
+        peers
     }
 
-    /// Returns a node that sees the lease of a later run, if no node may still see the job's own
-    /// lease. As the writer, that node changes nothing, and fails the job with the reason.
-    fn witness_of_later_run(&self) -> Option<&'a NodeId> {
-        if self.voter_count > 0 || self.vacancy.is_writer_stalled || self.elapsed < VISIBILITY_TIME
-        {
-            return None;
+    /// Decides about the `nominee`, whose marker has existed `since` this time.
+    fn judge(&self, nominee: &NodeId, since: Time) -> Finding {
+        let dissenters = self.dissenters(nominee);
+        if dissenters.iter().any(|peer| peer.has_answered(since + VISIBILITY_TIME)) {
+            return Finding::Hopeless;
         }
-        let mut eligible = self.entries.iter().filter(|entry| entry.candidate.is_eligible);
-        Some(eligible.find(|entry| entry.sight() == Some(Sight::Superseded))?.candidate.name)
+        let awaits_answer = self.elapsed < VISIBILITY_TIME
+            && self.possible_peers().into_iter().any(Entry::is_silent);
+        if awaits_answer || !dissenters.is_empty() {
+            return Finding::Pending;
+        }
+        Finding::Chosen(nominee.clone())
     }
 
-    fn is_hopeless(&self) -> bool {
+    fn judge_without_nominee(&self) -> Finding {
         let mut eligible = self.entries.iter().filter(|entry| entry.candidate.is_eligible);
         // A wrong permission needs no time to become visible.
-        if eligible.all(Entry::is_denied) {
-            return true;
+        if eligible.clone().all(Entry::is_denied) {
+            return Finding::Hopeless;
         }
-        self.entries.iter().all(|entry| entry.is_final(self.started + VISIBILITY_TIME))
+        if !self.entries.iter().all(|entry| entry.is_final(self.started + VISIBILITY_TIME)) {
+            return Finding::Pending;
+        }
+        // As the writer, a node that sees the lease of a later run changes nothing, and fails the
+        // job with the reason.
+        let has_own_lease = self.vacancy.is_writer_stalled
+            || self.entries.iter().any(|entry| self.may_see_destination(entry));
+        match eligible.find(|entry| entry.sight() == Some(Sight::Superseded)) {
+            Some(entry) if !has_own_lease => Finding::Chosen(entry.candidate.name.clone()),
+            _ => Finding::Hopeless,
+        }
     }
 
+    fn explain_disagreement(&self, nominee: &NodeId) -> Option<String> {
+        let dissenters = self.dissenters(nominee);
+        if dissenters.is_empty() {
+            return None;
+        }
+        let mut others = self.possible_peers();
+        let is_dissenter = |name| dissenters.iter().any(|peer| peer.candidate.name == name);
+        others.retain(|peer| !peer.is_silent() && !is_dissenter(peer.candidate.name));
+        let agreeing = others.iter().map(|peer| peer.candidate.name).chain([nominee]);
+        Some(format!(
+            "the nodes with --writable do not see the same {}: a file that is visible on {} is \
+             missing on {}. {}",
+            self.vacancy.parts.root,
+            name_nodes(agreeing),
+            name_nodes(dissenters.iter().map(|peer| peer.candidate.name)),
+            self.advice()
+        ))
+    }
+
+    /// Says why no node is chosen, although no nodes disagree.
     fn explain(&self) -> String {
         let root = &self.vacancy.parts.root;
         let fault = self.entries.iter().find_map(|entry| Some((entry, entry.fault()?)));
@@ -353,38 +390,29 @@ impl<'a> Ballot<'a> {
             let node = entry.candidate.name;
             return format!("{root} does not respond on {node}: check its disk, mount or link");
         }
-        let nodes = self.name_nodes();
-        let advice = if is_in_bucket(root) {
+        let nodes = name_nodes(self.entries.iter().map(|entry| entry.candidate.name));
+        let missing = match self.vacancy.first_epoch {
+            Some(_) => format!("the job's lease in {root}, unless that was deleted"),
+            None => format!("the same {root} as the machine that has submitted the job"),
+        };
+        format!("no node with --writable ({nodes}) sees {missing}. {}", self.advice())
+    }
+
+    fn advice(&self) -> &'static str {
+        if is_in_bucket(&self.vacancy.parts.root) {
             "Check that AWS_ENDPOINT_URL names the same store everywhere"
         } else {
             "A mount is probably missing: check that this path is the same shared directory on \
              all these machines"
-        };
-        if self.vacancy.first_epoch.is_some() {
-            format!(
-                "no node with --writable ({nodes}) sees the job's lease in {root}, unless that was \
-                 deleted. {advice}"
-            )
-        } else if self.voter_count == 0 || self.has_conclusive_marker {
-            format!(
-                "no node with --writable ({nodes}) sees the same {root} as the machine that has \
-                 submitted the job. {advice}"
-            )
-        } else {
-            format!(
-                "the nodes with --writable ({nodes}) do not see each other's files in {root}. \
-                 {advice}"
-            )
         }
     }
+}
 
-    fn name_nodes(&self) -> String {
-        let mut names = Vec::from_iter(self.entries.iter().map(|entry| entry.candidate.name));
-        names.sort();
-        let first = Vec::from_iter(names.iter().take(NAMED_NODES_MAX).map(ToString::to_string));
-        match names.len() - first.len() {
-            0 => first.join(", "),
-            others => format!("{} and {others} more", first.join(", ")),
-        }
+fn name_nodes<'a>(names: impl Iterator<Item = &'a NodeId>) -> String {
+    let names = BTreeSet::from_iter(names);
+    let first = Vec::from_iter(names.iter().take(NAMED_NODES_MAX).map(ToString::to_string));
+    match names.len() - first.len() {
+        0 => first.join(", "),
+        others => format!("{} and {others} more", first.join(", ")),
     }
 }

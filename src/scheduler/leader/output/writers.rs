@@ -4,6 +4,9 @@
 //! A writer is replaced when its node is gone, or when it keeps failing and another node may write.
 //! A replacement discards the staged parts, and opens the table again. So a stalled writer stays
 //! unless another node shows that the storage works. [`super::writer_search`] finds the successor.
+//!
+//! Every wait for the destination ends. If no node can use it, the job fails at once. If a repair
+//! could help, the job fails after [`OUTAGE_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,6 +42,8 @@ const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a cancelled job waits for a writer that can close its table, before it ends anyway.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(15);
+/// How long a job waits for a destination that does not work.
+const OUTAGE_MAX: Duration = Duration::from_secs(60 * 60);
 /// Why a job fails that [is a table of an upload](Job::is_table_of_upload).
 const TABLE_OF_UPLOAD: &str = "since release 0.5, --out DIR/ needs images that the nodes read in \
     place, and this job's images are uploaded. The table keeps the parts that it has. Put the \
@@ -56,12 +61,40 @@ pub(super) struct Supervisor {
     replaced: BTreeSet<u32>,
     /// Since when a cancelled job has had no working writer.
     without_writer_since: Option<Time>,
-    /// Why each node has not been able to open the destination.
+    /// Why each node cannot use the destination, since a part was last written.
     denials: BTreeMap<NodeId, String>,
+    outage: Outage,
     /// The search for the next writer, while the job needs a writer.
     search: Option<WriterSearch>,
     /// Since when the search has had a node that could replace the stalled writer.
     replaceable_since: Option<Time>,
+}
+
+/// Measures how long the destination has not worked.
+///
+/// A new writer reports that it works until it meets its predecessor's fault, such as a full disk.
+/// So the time stands still while a successor tries, and only its success ends the outage.
+#[derive(Clone, Debug, Default)]
+struct Outage {
+    /// The time that the job has waited before its current wait.
+    earlier: Duration,
+    /// When the current wait began, and the generation of its last writer.
+    wait: Option<(Time, u32)>,
+}
+
+impl Outage {
+    /// Records that the job waits. Returns when the outage will have lasted [`OUTAGE_MAX`].
+    fn record_waiting(&mut self, now: Time, generation: u32) -> Time {
+        let since = self.wait.map_or(now, |(since, _)| since);
+        self.wait = Some((since, generation));
+        since + OUTAGE_MAX.saturating_sub(self.earlier)
+    }
+
+    fn record_working(&mut self, now: Time, generation: u32) {
+        let Some((since, waiting)) = self.wait.take() else { return };
+        let has_recovered = generation == waiting;
+        self.earlier = if has_recovered { Duration::ZERO } else { self.earlier + now.since(since) };
+    }
 }
 
 /// What the leader knows about the writer of a job, and about the nodes that could replace it.
@@ -104,6 +137,17 @@ impl<'a> WriterView<'a> {
 
     fn is_stalled(&self) -> bool {
         matches!(self.activity(), Some(WriterActivity::Stalled { .. }))
+    }
+
+    /// Returns whether the job waits for its destination, and not for a user or for a node.
+    fn has_outage(&self) -> bool {
+        if self.job.paused || self.job.cancelled {
+            return false;
+        }
+        match self.writer {
+            Some(_) => self.is_failing() || self.is_stalled(),
+            None => self.nodes.writable(&self.parts.root).next().is_some(),
+        }
     }
 
     /// Returns the command that records `event` for the current generation.
@@ -162,10 +206,9 @@ impl<'a> WriterView<'a> {
         let mut ranked = Vec::new();
         for (name, status) in self.nodes.writable(&self.parts.root) {
             let is_writer = self.writer == Some(name);
-            let is_denied = self.job.awaits_destination() && denials.contains_key(name);
             // A stalled writer would not answer, or would add to the load of its storage.
             if !(is_writer && self.is_stalled()) {
-                let is_eligible = !is_writer && !is_denied;
+                let is_eligible = !is_writer && !denials.contains_key(name);
                 let writable = &status.writable;
                 ranked.push(Candidate { name, writable, is_spot: status.is_spot, is_eligible });
             }
@@ -215,12 +258,40 @@ impl Supervisor {
         }
         if view.status.is_some_and(|status| !status.written.is_empty()) {
             self.replaced.clear();
+            self.denials.clear();
+            self.outage = Outage::default();
         }
-        if let Some(command) =
-            view.unlogged_progress().or_else(|| self.remedy(now, &view, ctx.outbox))
-        {
+        let command = view
+            .unlogged_progress()
+            .or_else(|| self.limit_outage(now, &view, ctx.outbox))
+            .or_else(|| self.remedy(now, &view, ctx.outbox));
+        if let Some(command) = command {
             self.propose(now, command, ctx.outbox);
         }
+    }
+
+    /// Fails a job whose destination has not worked for [`OUTAGE_MAX`].
+    fn limit_outage(
+        &mut self,
+        now: Time,
+        view: &WriterView,
+        outbox: &mut Outbox,
+    ) -> Option<JobCommand> {
+        if !view.has_outage() {
+            self.outage.record_working(now, view.generation);
+            return None;
+        }
+        let deadline = self.outage.record_waiting(now, view.generation);
+        if now < deadline {
+            outbox.wake_at(deadline);
+            return None;
+        }
+        // A search that has only just begun soon has either a writer or an explanation.
+        let fault = self.explain_fault(view.job, view.nodes)?;
+        Some(view.give_up(&format!(
+            "its table has been unusable for an hour. The finished parts stay, and the same \
+             command continues after a repair. The last report was: {fault}"
+        )))
     }
 
     /// Proposes `command`. Every reconciliation arrives at the same command until the log has it.
@@ -255,11 +326,8 @@ impl Supervisor {
             return Some(view.log(WriterEvent::Closed(None)));
         }
         let Some(writer) = view.writer else { return self.fill_vacancy(now, view, outbox) };
-        // Before the job has started, each node gets one try, so that a wrong permission fails it
-        // at once. Later it has rows to lose, and waits for a repair instead.
-        if let Some(WriterActivity::Denied(reason)) = view.activity()
-            && view.job.awaits_destination()
-        {
+        // No retry would help, so each node gets one try, and then the job fails.
+        if let Some(WriterActivity::Denied(reason)) = view.activity() {
             self.denials.insert(writer.clone(), format!("{writer} {reason}"));
             return self.fill_vacancy(now, view, outbox);
         }
@@ -280,7 +348,8 @@ impl Supervisor {
         give_up_at <= now
     }
 
-    /// Assigns a writer as soon as a node qualifies. Fails a job that has not started if none can.
+    /// Assigns a writer as soon as a node qualifies. If none can, it fails a job that has not
+    /// started, or whose writer was denied. Any other job waits for a node or a mount to return.
     fn fill_vacancy(
         &mut self,
         now: Time,
@@ -289,7 +358,7 @@ impl Supervisor {
     ) -> Option<JobCommand> {
         match self.find_successor(now, view, outbox) {
             Finding::Chosen(node) => Some(view.log(WriterEvent::Assigned(node))),
-            Finding::Hopeless if view.job.awaits_destination() => {
+            Finding::Hopeless if view.job.awaits_destination() || !self.denials.is_empty() => {
                 let denial = self.denials.values().next().map(String::as_str);
                 Some(view.give_up(denial.or(self.search.as_ref()?.problem())?))
             }

@@ -238,8 +238,8 @@ fn a_full_destination_makes_the_job_wait_and_links_lead_nowhere() {
     symlink("../elsewhere", dir.join("out/link")).unwrap();
     let mut cluster = Cluster::without_models(dir);
     let photos = dir.join("photos");
-    let [share, writable] = [&photos, disk.path()].map(|path| path.to_str().unwrap());
-    cluster.start_with("n1", &["--join", "--share", share, "--writable", writable]).unwrap();
+    let [share, writable] = [photos, disk.path()].map(|path| path.display().to_string());
+    cluster.start_with("n1", &["--join", "--share", &share, "--writable", &writable]).unwrap();
     cluster.wait_for_members(1);
     let refusal = |out| cluster.refused("n1", &infer("photos", out, &["--detach"]));
     assert!(refusal("elsewhere/").contains("--writable"));

@@ -150,6 +150,13 @@ pub(crate) fn read_json<T: DeserializeOwned>(
     storage: &dyn Storage,
     file: DestinationFile,
 ) -> Result<Option<T>, StorageError> {
-    let content = storage.read(file, ByteRange { offset: 0, length: JSON_BYTES_MAX })?;
-    Ok(json::parse(&content, JsonKind::Table).ok())
+    Ok(json::parse(&read_whole(storage, file)?, JsonKind::Table).ok())
+}
+
+/// Reads the text of a table lease or a manifest.
+pub(crate) fn read_whole(
+    storage: &dyn Storage,
+    file: DestinationFile,
+) -> Result<Vec<u8>, StorageError> {
+    storage.read(file, ByteRange { offset: 0, length: JSON_BYTES_MAX })
 }

@@ -18,7 +18,10 @@ const OVERHEAD: usize = 200;
 
 /// Runs a job over `files` in a cluster that is too large to merge any parts.
 fn run(storage: &MemoryStorage, id: u64, files: Vec<ListedFile>) -> Costs {
-    let mut coordinator = Coordinator::of_files(RunId(id), files);
+    finish(storage, Coordinator::of_files(RunId(id), files))
+}
+
+fn finish(storage: &MemoryStorage, mut coordinator: Coordinator) -> Costs {
     coordinator.orders.node_count = PARTS;
     let end = Run::new(coordinator).finish(storage);
     assert!(matches!(end, WriterActivity::Closed(Some(_))), "{end:?}");
@@ -80,9 +83,7 @@ fn pruning_rewrites_several_parts_at_once() {
     assert_eq!(run(&storage, 2, files.clone()).part_reads, OPENING_READS);
     assert_eq!(storage.rows().len(), ROWS);
 
-    storage.take_costs();
-    Run::new(Coordinator::of_files(RunId(3), files).pruning()).finish(&storage);
-    let costs = storage.take_costs();
+    let costs = finish(&storage, Coordinator::of_files(RunId(3), files).pruning());
     assert_eq!(storage.rows().len(), ROWS - rewritten);
     assert_eq!(costs.part_reads, OPENING_READS + rewritten);
     // Eight parts are rewritten together, which takes about 15 batches.

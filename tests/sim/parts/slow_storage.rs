@@ -24,8 +24,8 @@ fn runs_complete_under_one_lease_each_if_a_third_of_the_requests_fail() {
         let storage = MemoryStorage::new(4);
         let mut history = History::default();
         for number in 0..7 {
-            // A table lease whose creation has seemed to fail is taken over, so it is acquired
-            // first.
+            // A table lease whose creation has seemed to fail is taken over if it cannot be read
+            // either, so it is acquired first.
             storage.throttle(0, seed);
             storage.plan(Mishap::None);
             let mut run = Run::new(Coordinator::new(Night::new(seed, number)));
@@ -83,8 +83,9 @@ fn a_superseded_file_that_reappears_is_deleted_before_the_table_is_complete() {
     Run::new(Coordinator::of_files(RunId(1), images("abc"))).finish(&storage);
     let old = DestinationFile::Part(storage.part_names()[0]);
     let content = storage.files.read()[&old].clone();
-    let mut run = Run::new(Coordinator::of_files(RunId(2), images("ab")));
+    let mut run = Run::new(Coordinator::of_files(RunId(2), images("ab")).pruning());
     while storage.files.read().contains_key(&old) {
+        assert!(!run.has_ended(), "the run has not rewritten the part");
         run.coordinator.update_orders(&storage, run.staging_epoch);
         run.step_writer(&storage);
     }

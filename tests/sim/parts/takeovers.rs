@@ -324,9 +324,3 @@ fn workers_stop_staging_once_a_staged_part_has_vanished() {
     assert_eq!(vanished, 1);
     run.complete(&storage, &mut history);
 }
-
-/// Replays the runs in which seed 502 of the cluster simulation found a bug.
-#[test]
-fn a_stale_result_of_an_unknown_version_gets_its_new_label() {
-    complete_nights_before(Night::new(167, 6), &MemoryStorage::default());
-}

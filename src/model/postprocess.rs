@@ -19,7 +19,7 @@ use dlc_protocol::outcome::Outcome;
 use dlc_table::Schema;
 
 pub use self::budget::StopSignal;
-use self::classification::{Classification, LabelSet, USUAL_TOP};
+use self::classification::{Classification, LabelSet};
 pub use self::request::{
     DETECTORS, OutputRequest, ROWS, RequestError, crops_edges, describe_outputs, parse_threshold,
     resolve, resolve_for_crops, resolve_for_extra,
@@ -180,24 +180,6 @@ pub fn schema(spec: &OutputSpec) -> Schema {
     };
     own.columns.extend(extras::columns(spec));
     own.keeping(&spec.kept)
-}
-
-/// Returns the schemas of the common result tables, by which dlc recognizes a file as its own
-/// earlier output.
-pub fn known_schemas() -> Vec<Schema> {
-    let mut schemas = Vec::new();
-    for ranks in 0..=USUAL_TOP {
-        let top = if ranks == 0 { None } else { Some(ranks) };
-        for has_embedding in [false, true] {
-            schemas.push(schema(&OutputSpec { top, has_embedding, ..OutputSpec::default() }));
-        }
-    }
-    schemas.push(schema(&OutputSpec::embedding()));
-    schemas.push(detection::schema(None, None));
-    for kind in [OutputKind::Segmentation, OutputKind::Matting, OutputKind::Depth] {
-        schemas.push(maps::schema(kind));
-    }
-    schemas
 }
 
 /// Returns the postprocessor of a job. `labels` has the job's zero-shot labels, if any, from the

@@ -1,6 +1,6 @@
 //! Recognizes an existing file as one of our tables, so that nothing else is overwritten.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
 
@@ -8,33 +8,37 @@ use dlc_protocol::encoding::json::{self, JsonKind};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use serde::de::IgnoredAny;
 
+use crate::parquet_encoder::CREATED_BY;
 use crate::schema::Schema;
-use crate::writer::{TableFormat, TableLayout};
+use crate::writer::TableFormat;
 
 /// The maximum size of a CSV header that dlc writes.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 /// The maximum size of a line of JSON Lines that is recognized. A row has at most 4 MiB of values.
 const LINE_BYTES_MAX: u64 = 128 << 20;
 
-/// Returns whether `file` is a table in `format` with exactly the columns of one of `schemas`, in
-/// any order.
+/// Returns whether `file` is a Parquet file that dlc has written, or a text table with exactly the
+/// columns of `schema`, in any order.
 ///
-/// It reads the schema of a Parquet file, and every row of CSV and JSON Lines.
+/// It reads the footer of a Parquet file, and every row of CSV and JSON Lines.
 /// A file that is unreadable or malformed is not a table.
-pub fn is_table(file: File, format: TableFormat, schemas: &[Schema]) -> bool {
-    let known = column_names(schemas, format);
-    has_columns(file, format, |names| known.contains(names))
+pub fn is_table(file: File, format: TableFormat, schema: &Schema) -> bool {
+    let expected = match format {
+        TableFormat::Csv => sorted(schema.csv_header()),
+        _ => sorted(schema.fields().map(|field| field.name())),
+    };
+    recognize(file, format, |names| names == expected)
 }
 
-/// Returns whether `file` is a table in `format` with at least the columns `file` and `error`. Use
-/// this instead of [`is_table`] while the schema is unknown.
+/// Returns whether `file` is a table in `format` that [`is_table`] may accept for some schema.
 pub fn may_be_table(file: File, format: TableFormat) -> bool {
     let common = ["file", "error"].map(String::from);
-    has_columns(file, format, |names| common.iter().all(|name| names.contains(name)))
+    recognize(file, format, |names| common.iter().all(|name| names.contains(name)))
 }
 
-/// Returns whether `file` is a valid table whose sorted column names satisfy `accepts`.
-fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> bool) -> bool {
+/// Returns whether `file` is a table of dlc. A text format does not name the program that wrote it,
+/// so its sorted column names must satisfy `accepts`.
+fn recognize(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> bool) -> bool {
     match format {
         TableFormat::Csv => {
             let mut reader = csv::Reader::from_reader(file.take(HEADER_BYTES_MAX));
@@ -45,8 +49,9 @@ fn has_columns(file: File, format: TableFormat, accepts: impl Fn(&[String]) -> b
         }
         TableFormat::JsonLines => has_keys(file, accepts),
         TableFormat::Parquet => SerializedFileReader::new(file).is_ok_and(|reader| {
-            let fields = reader.metadata().file_metadata().schema().get_fields();
-            accepts(&sorted(fields.iter().map(|field| field.name())))
+            // A program that edits the table writes its own name there.
+            let writer = reader.metadata().file_metadata().created_by();
+            writer.is_some_and(|writer| writer.starts_with(CREATED_BY))
         }),
     }
 }
@@ -69,22 +74,6 @@ fn has_keys(file: File, accepts: impl Fn(&[String]) -> bool) -> bool {
     }
 }
 
-/// Returns the sorted column names of each of `schemas` in `format`.
-fn column_names(schemas: &[Schema], format: TableFormat) -> BTreeSet<Vec<String>> {
-    let mut all = BTreeSet::new();
-    for schema in schemas {
-        // The format cannot hold this schema, so dlc has never written such a file.
-        if TableLayout::new(format, schema.clone()).is_err() {
-            continue;
-        }
-        all.insert(match format {
-            TableFormat::Csv => sorted(schema.csv_header()),
-            _ => sorted(schema.fields().map(|field| field.name())),
-        });
-    }
-    all
-}
-
 fn sorted(names: impl IntoIterator<Item = impl Into<String>>) -> Vec<String> {
     let mut names: Vec<String> = names.into_iter().map(Into::into).collect();
     names.sort();
@@ -100,7 +89,7 @@ mod tests {
     use crate::tests::{classifier, to_file};
 
     fn is_ours(content: impl AsRef<[u8]>, format: TableFormat) -> bool {
-        is_table(to_file(content.as_ref()), format, &[2, 3, 4].map(classifier))
+        is_table(to_file(content.as_ref()), format, &classifier(2))
     }
 
     #[test]
@@ -149,19 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn a_parquet_schema_must_have_our_columns() {
-        let with_columns = |names: &[&str]| {
-            let fields =
-                String::from_iter(names.iter().map(|name| format!("optional binary {name};")));
-            let schema = parse_message_type(&format!("message m {{ {fields} }}")).expect("valid");
-            let writer = SerializedFileWriter::new(Vec::new(), schema.into(), Default::default());
-            writer.and_then(SerializedFileWriter::into_inner).expect("written")
-        };
-        assert!(is_ours(
-            with_columns(&["file", "label", "confidence", "error"]),
-            TableFormat::Parquet
-        ));
-        assert!(!is_ours(with_columns(&["file", "label"]), TableFormat::Parquet));
+    fn parquet_of_another_program_is_not_ours_even_with_our_columns() {
+        let fields = ["file", "label", "confidence", "error"];
+        let fields = fields.map(|name| format!("optional binary {name};")).concat();
+        let schema = parse_message_type(&format!("message m {{ {fields} }}")).expect("valid");
+        let writer = SerializedFileWriter::new(Vec::new(), schema.into(), Default::default());
+        let bytes = writer.and_then(SerializedFileWriter::into_inner).expect("written");
+        assert!(!is_ours(bytes, TableFormat::Parquet));
         assert!(!is_ours("PAR1 of another program PAR1", TableFormat::Parquet));
     }
 }

@@ -22,7 +22,7 @@ use crate::record::Value;
 use crate::schema::{Field, Schema};
 
 /// How the footer names the program that wrote the file, before its version.
-const CREATED_BY: &str = "dlc version";
+pub(crate) const CREATED_BY: &str = "dlc version";
 /// A row group ends when its rows have this many bytes.
 const ROW_GROUP_BYTES: usize = 16 << 20;
 /// Buffered rows are converted to Arrow arrays once there are this many.

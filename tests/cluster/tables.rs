@@ -204,6 +204,15 @@ fn only_an_empty_file_or_an_unedited_table_is_replaced() {
     }
     let report = "infer net bar.png --out new.csv --report labels.csv";
     assert_refused(&cluster, report, "not an earlier output");
+
+    for name in ["any.csv", "any.jsonl", "any.parquet"] {
+        run(&cluster, &format!("infer net bar.png --top 3 --out {name}"));
+        run(&cluster, &format!("results 0 {name}"));
+    }
+    // Without a record, only Parquet shows that dlc has written a table with other columns.
+    std::fs::remove_dir_all(dir.path().join("cache/dlc/outputs")).unwrap();
+    run(&cluster, "infer net bar.png --top 2 --out any.parquet");
+    assert_refused(&cluster, "infer net bar.png --top 2 --out any.csv", "not an earlier output");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use dlc_util::atomic_file::AtomicFile;
 use dlc_util::terminal;
 use serde_json::{Value, json};
 
+use crate::output::output_file;
 use crate::output::table_output::{EncodeError, TablePath};
 use crate::{Caller, CommandError, CommandOutput, command_output};
 
@@ -102,8 +103,8 @@ fn write_csv(rows: Rows, version: Option<u64>, local: &str) -> Result<Value, Com
         let row = row?;
         table.write_row(&row).map_err(|error| target.error(error))?;
     }
-    let hasher = table.finish().map_err(|error| target.error(error))?.hasher;
-    target.commit()?;
+    let HashedFile { file, hasher } = table.finish().map_err(|error| target.error(error))?;
+    output_file::commit(&target, &file)?;
     let digest = hasher.finalize().to_string();
     Ok(json!({ "version": version, "bytes": hasher.count(), "digest": digest }))
 }

@@ -1,8 +1,8 @@
 //! Keeps tables and reports from overwriting a file of the user's.
 //!
-//! An existing file is replaced only if it is empty, or if its content shows that it is an earlier
-//! output of the same kind. The content does not show that a user has corrected some labels, so
-//! dlc's cache directory also records the digest of each output.
+//! dlc's cache directory records the digest of each output, which shows whether an existing file is
+//! an unedited output. A file has no record if another machine has written it, or if the cache is
+//! gone. It is then judged by its content, which does not show that a user has corrected a label.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
@@ -20,6 +20,14 @@ use crate::error::Failure;
 /// The directory in the cache that has the digest of each output.
 const RECORDS: &str = "outputs";
 
+/// What the cache knows about an existing file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// dlc has written the file, and nobody has edited it since.
+    Recorded,
+    Unknown,
+}
+
 /// Checks that an output can be written to `path`, and returns the target to write later. Leaves no
 /// file behind, because a listing of the dataset could find it. `is_output` returns whether an
 /// existing file is an earlier output, which may be replaced.
@@ -28,23 +36,25 @@ const RECORDS: &str = "outputs";
 /// The path is not writable, or names a file of the user's.
 pub(crate) fn prepare(
     path: &str,
-    is_output: impl FnOnce(File) -> bool,
+    is_output: impl FnOnce(File, Origin) -> bool,
 ) -> Result<AtomicFile, CommandError> {
     let _watch = progress::watch(path.as_ref());
     let target = AtomicFile::new(path)?;
     if target.replaces_content() {
         let resolved = target.path();
-        if !File::open(resolved).is_ok_and(is_output) {
-            return Err(OutputFileError::ForeignOutput(path.into()).into());
-        }
         // Without the records, an edited file would pass for an earlier output.
         if let Err(cause @ CacheError::Writable(_)) = cache::private_directory(RECORDS) {
             return Err(OutputFileError::RecordsRefused(path.into(), cause).into());
         }
         let recorded =
             record_path(resolved).and_then(|record| std::fs::read_to_string(record).ok());
-        if recorded.is_some() && recorded != digest(resolved) {
-            return Err(OutputFileError::OutputEdited(path.into()).into());
+        let origin = match recorded {
+            None => Origin::Unknown,
+            Some(_) if recorded == digest(resolved) => Origin::Recorded,
+            Some(_) => return Err(OutputFileError::OutputEdited(path.into()).into()),
+        };
+        if !File::open(resolved).is_ok_and(|file| is_output(file, origin)) {
+            return Err(OutputFileError::ForeignOutput(path.into()).into());
         }
     }
     // Test that the directory is writable.
@@ -59,6 +69,9 @@ pub(crate) fn commit(target: &AtomicFile, file: &File) -> Result<(), WriteError>
     // A network file system may report a full disk only when the file is synced.
     file.sync_all().map_err(|error| target.error(error))?;
     target.commit()?;
+    // The cluster may now free its copy, so the rename must survive a power failure too. Not every
+    // directory can be opened or synced.
+    let _ = File::open(target.path().with_file_name(".")).and_then(|parent| parent.sync_all());
     record_digest(target.path());
     Ok(())
 }

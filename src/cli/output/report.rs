@@ -23,7 +23,7 @@ impl ReportFile {
     /// # Errors
     /// The path is not writable, or names an existing file that is not an unedited report.
     pub(crate) fn open(path: &str) -> Result<ReportFile, CommandError> {
-        let target = output_file::prepare(path, |mut file| {
+        let target = output_file::prepare(path, |mut file, _| {
             let mut start = [0; SIGNATURE.len()];
             file.read_exact(&mut start).is_ok() && start == SIGNATURE.as_bytes()
         })?;

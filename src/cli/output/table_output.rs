@@ -4,18 +4,17 @@
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use dlc_client::jobs::JobResults;
 use dlc_client::{ClientError, ErrorKind};
-use dlc_model::postprocess::known_schemas;
 use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::signals::Interruptible;
 use dlc_util::{links, progress};
 
 use crate::error::Failure;
-use crate::output::output_file;
+use crate::output::output_file::{self, Origin};
 use crate::{Caller, CommandError};
 
 /// The path that means standard output.
@@ -75,7 +74,9 @@ impl<'a> TablePath<'a> {
     pub(crate) fn check(&self, schema: Schema) -> Result<(), CommandError> {
         TableLayout::new(self.format, schema)?;
         if self.kind == PathKind::File {
-            output_file::prepare(self.path, |file| dlc_table::may_be_table(file, self.format))?;
+            output_file::prepare(self.path, |file, origin| {
+                origin == Origin::Recorded || dlc_table::may_be_table(file, self.format)
+            })?;
         }
         Ok(())
     }
@@ -93,9 +94,9 @@ impl<'a> TablePath<'a> {
                 Destination::Pipe { path: self.path.into(), pipe: open_pipe(self.path)? }
             }
             PathKind::File => {
-                let mut known = known_schemas();
-                known.push(schema);
-                let is_table = |file| dlc_table::is_table(file, self.format, &known);
+                let is_table = |file, origin| {
+                    origin == Origin::Recorded || dlc_table::is_table(file, self.format, &schema)
+                };
                 Destination::File(output_file::prepare(self.path, is_table)?.into())
             }
         };
@@ -152,6 +153,10 @@ impl TableOutput {
         let interruptible = Interruptible::begin();
         // The types of the kept columns are known only once the job has ended.
         let layout = TableLayout::new(self.format, rows.table_schema()?)?;
+        let file = match &self.destination {
+            Destination::File(target) => std::path::absolute(target.path()).ok(),
+            Destination::Stdout | Destination::Pipe { .. } => None,
+        };
         let sink = match self.destination {
             Destination::Stdout => Sink::Stdout { print: &mut *caller.print },
             Destination::Pipe { path, pipe } => Sink::Pipe { path, pipe },
@@ -172,7 +177,7 @@ impl TableOutput {
         let MeasuredSink { sink, bytes, footer_bytes } = table.finish().map_err(unwrap_error)?;
         let path = sink.commit()?;
         bar.finish_and_clear();
-        Ok(WrittenTable { path, rows, bytes, footer_bytes })
+        Ok(WrittenTable { path, file, rows, bytes, footer_bytes })
     }
 }
 
@@ -246,6 +251,8 @@ fn unwrap_error(error: io::Error) -> CommandError {
 pub(crate) struct WrittenTable {
     /// The table's path. `None` if the table went to standard output, where nothing may follow it.
     pub(crate) path: Option<String>,
+    /// The absolute path of the table, if it is a regular file.
+    pub(crate) file: Option<PathBuf>,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     /// The size of the Parquet footer, which `bytes` includes. 0 for other formats.

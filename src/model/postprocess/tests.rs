@@ -7,6 +7,7 @@ use dlc_protocol::results::Row;
 use ndarray::array;
 use serde_json::{Value, json};
 
+use super::classification::USUAL_TOP;
 use super::classification::{accuracy, prediction};
 use super::*;
 use crate::linear::LinearHead;

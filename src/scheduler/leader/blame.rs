@@ -7,7 +7,9 @@
 //! several confirmations, over some time, and from every node that can read the source.
 //!
 //! A job that has never read an input has no canary. Its failures all become error rows after
-//! [`NEVER_READ_PATIENCE`].
+//! [`NEVER_READ_PATIENCE`], once every node has tried.
+//!
+//! In either case, a node that is still [starting](Readers::is_one_awaited) gets its turn first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,9 +32,6 @@ const CONFIRMATIONS_MIN_IF_FLAKY: u32 = 10;
 pub(crate) const NODES_MAX: usize = 8;
 /// How long a job that has never read an input keeps retrying, counted from its first failure.
 const NEVER_READ_PATIENCE: Duration = Duration::from_secs(45);
-/// How long an unreadable input's error row is postponed for nodes that are still loading the model
-/// or checking their access to the dataset. Such a node may be able to read the input.
-pub(crate) const STARTUP_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The timing of retries, which depends on where the inputs are.
 struct Timing {
@@ -177,17 +176,14 @@ impl<K: Copy + Ord + Into<u32>> Blame<K> {
         let confirmations_min =
             if self.best_reader.is_some() { CONFIRMATIONS_MIN_IF_FLAKY } else { CONFIRMATIONS_MIN };
         let have_all_tried = history.untried(readers, self.best_reader.as_ref()).is_empty();
-        // A node that is still starting may be the only one that can read this input.
-        let is_one_awaited = readers.may_grow() && now < first_failure + STARTUP_PATIENCE;
-        let (deadline, is_proven) = match evidence {
+        let (deadline, has_confirmations) = match evidence {
             // Without a canary there will never be proof, but the job must end. All inputs share
             // one deadline, so that a large job does not wait again for each page of its listing.
             Evidence::NeverRead => (job_first_failure + NEVER_READ_PATIENCE, true),
-            _ => (
-                first_failure + timing.patience,
-                have_all_tried && !is_one_awaited && history.confirmations >= confirmations_min,
-            ),
+            _ => (first_failure + timing.patience, history.confirmations >= confirmations_min),
         };
+        let is_proven =
+            has_confirmations && have_all_tried && !readers.is_one_awaited(now, first_failure);
         // Confirmations can add up within seconds, and the deadline gives a brief fault the time to
         // pass.
         if is_proven && deadline <= now && !failpoints::is_active(Failpoint::RetryForever) {

@@ -15,6 +15,8 @@ mod reconciling;
 mod results;
 mod tasks;
 
+use std::collections::BTreeSet;
+
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::Decoding;
 use dlc_protocol::model::ModelKey;
@@ -87,6 +89,9 @@ pub(crate) struct ActiveJob {
     source: SourceHealth,
     suspects: Suspects,
     runners: RunnerWatchdog,
+    /// The nodes that have failed to load the model. They retry forever, so no input waits for
+    /// them without a limit.
+    failed_loaders: BTreeSet<NodeId>,
 }
 
 /// The settings and the parts.
@@ -112,6 +117,7 @@ impl ActiveJob {
             source: SourceHealth::default(),
             suspects: Suspects::default(),
             runners: RunnerWatchdog::default(),
+            failed_loaders: BTreeSet::new(),
         }
     }
 
@@ -237,6 +243,7 @@ impl ActiveJob {
     pub(crate) fn remove_node(&mut self, node: &NodeId) {
         self.leases.remove_node(node);
         self.source.remove_node(node);
+        self.failed_loaders.remove(node);
     }
 
     pub(crate) fn handle_lease_report(&mut self, node: &NodeId, report: LeaseReport) {

@@ -19,7 +19,7 @@ use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::leases::{Input, InputRef};
 use dlc_protocol::types::{NodeId, Time};
 
-use super::blame::{Attempt, Blame, NODES_MAX, RETRY_INTERVAL, STARTUP_PATIENCE};
+use super::blame::{Attempt, Blame, NODES_MAX, RETRY_INTERVAL};
 use super::context::Context;
 use super::readers::Readers;
 use super::source_health::SourceHealth;
@@ -182,7 +182,7 @@ impl Retries {
         }
         // All remaining nodes have failed on this URL. Only a task's result can make the error row,
         // so one of them tries again.
-        if nodes.is_empty() && !retry.awaits_starting_node(now, readers) {
+        if nodes.is_empty() && !readers.is_one_awaited(now, retry.first_failure) {
             nodes.extend(readers.nodes());
         }
         // The index spreads the inputs over the nodes.
@@ -191,23 +191,21 @@ impl Retries {
 }
 
 impl Retry {
-    /// Returns whether a node that is still starting may be the only node with a route to the URL.
-    fn awaits_starting_node(&self, now: Time, readers: &Readers) -> bool {
-        readers.may_grow() && now < self.first_failure + STARTUP_PATIENCE
-    }
-
     /// Returns whether enough nodes have failed to reach this URL to give up on it.
     fn is_out_of_all_reach(
         &self,
         Attempt { now, readers, .. }: &Attempt,
         source: &SourceHealth,
     ) -> bool {
+        // A node that is still starting may be the only node with a route to the URL.
+        if readers.is_one_awaited(*now, self.first_failure) {
+            return false;
+        }
         // The failure of a node that has no route to any host says nothing about the URL.
         if self.out_of_reach.iter().filter(|node| source.has_read(node)).count() >= NODES_MAX {
             return true;
         }
-        let have_all_tried = readers.nodes().iter().all(|node| self.out_of_reach.contains(node));
-        have_all_tried && !self.awaits_starting_node(*now, readers)
+        readers.nodes().iter().all(|node| self.out_of_reach.contains(node))
     }
 }
 

@@ -55,7 +55,15 @@ impl ActiveJob {
                  `status`"
                     .into()
             });
-        Some(format!("no progress for over {} s: {cause}", STALL_TIME.as_secs()))
+        let mut problem = format!("no progress for over {} s: {cause}", STALL_TIME.as_secs());
+        let readers = self.readers(nodes);
+        if let Some(node) = readers.loading().filter(|_| !readers.nodes().is_empty()) {
+            problem += &format!(
+                ". Unreadable inputs wait for {node}, which still loads the model. To go on \
+                 without that node, stop it"
+            );
+        }
+        Some(problem)
     }
 
     /// Says which load of a model holds the job up, if any.

@@ -48,6 +48,8 @@ impl ActiveJob {
 
     /// Expires, grants and moves leases. Files are leased together with a task instead.
     fn plan_leases(&mut self, ctx: &mut Context, behind: Option<&FairShare>) {
+        let failures = ctx.nodes.load_failures(&self.settings.model);
+        self.failed_loaders.extend(failures.map(|(node, _)| node.clone()));
         let readers = self.readers(ctx.nodes);
         self.expire_leases(ctx);
         if self.retries.poll_round(ctx, self.leases.failed()) {

@@ -151,6 +151,7 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::EmptyDataset { .. }
             | Refusal::NoInputs(_)
             | Refusal::NotShared(_)
+            | Refusal::RowsFreed { .. }
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum
             | Refusal::NotRebuilding

@@ -147,7 +147,7 @@ impl Context {
                 // file that was stored and deleted must stay deleted (guarantee P4 in
                 // bin/docs/reference/guarantees.md).
                 Some(job) if !self.state.catalog.has_been_put(name) => Reply::LocatedJob(job.id),
-                _ => Reply::Refused(Refusal::NotFound(name.clone())),
+                _ => Reply::Refused(self.state.explain_missing(name)),
             };
         }
         let mut located = Vec::with_capacity(versions.len());

@@ -204,7 +204,7 @@ impl ReplicatedState {
                     return Ok(ApplyOutcome::Deleted(versions.len() as u64));
                 }
                 if let Some(name) = names.first() {
-                    return Err(Refusal::NotFound(name.clone()));
+                    return Err(self.explain_missing(name));
                 }
             }
             CatalogCommand::Adopt(files) => {
@@ -259,6 +259,16 @@ impl ReplicatedState {
         }
     }
 
+    /// Returns the refusal of a request for the file `name`, which does not exist.
+    pub(crate) fn explain_missing(&self, name: &FileName) -> Refusal {
+        if let Some(job) = name.owner()
+            && let Some(moved_to) = self.jobs.job(job).and_then(|job| job.rows_moved_to.clone())
+        {
+            return Refusal::RowsFreed { job, moved_to };
+        }
+        Refusal::NotFound(name.clone())
+    }
+
     /// Returns the unfinished job that owns one of these files as its result file, if any.
     fn unfinished_owner(&self, names: &[FileName]) -> Option<JobId> {
         let mut jobs = names.iter().filter_map(FileName::job);
@@ -307,6 +317,10 @@ impl ReplicatedState {
                     // This fails only for a job that has all its rows, which ends anyway.
                     let _ = self.jobs.control(job, JobControl::Cancel);
                 }
+            }
+            JobCommand::FreeRows { job, moved_to } => {
+                self.apply_catalog(&CatalogCommand::Delete(vec![FileName::for_job_results(job)]))?;
+                self.jobs.record_freed_rows(job, moved_to);
             }
             JobCommand::Completed { job, at, summary } => self.complete(job, at, summary),
             JobCommand::Writer { job, generation, event } => {
@@ -630,6 +644,25 @@ mod tests {
         state.apply_catalog(&result(51)).unwrap();
         let gone = Err(Refusal::NotFound(file));
         assert_eq!(state.apply_catalog(&delete), gone);
+    }
+
+    #[test]
+    fn freed_rows_leave_only_the_name_of_their_copy() {
+        let mut state = populated_state();
+        let job = submit(&mut state);
+        let file = FileName::for_job_results(job);
+        let free = JobCommand::FreeRows { job, moved_to: "/rows.csv".into() };
+        assert_eq!(state.apply_job(free.clone()), Err(Refusal::JobRunning(job)));
+        assert_eq!(state.explain_missing(&file), Refusal::NotFound(file.clone()));
+        end(&mut state, job);
+        state.apply_catalog(&put(file.as_str(), blob(1, 50), &[])).unwrap();
+        state.apply_catalog(&put(&format!("{file}/rows-0"), blob(1, 60), &[])).unwrap();
+
+        assert_eq!(state.apply_job(free), Ok(ApplyOutcome::Done));
+        let state = ReplicatedState::from_stored(&state.to_stored()).expect("it round-trips");
+        assert_eq!(state.catalog.records().count() as u64, FILES);
+        let freed = Refusal::RowsFreed { job, moved_to: "/rows.csv".into() };
+        assert_eq!(state.explain_missing(&file), freed);
     }
 
     #[test]

@@ -215,7 +215,8 @@ pub enum ReadRequest {
         max_versions: u64,
     },
     /// Locates the newest version of each file that matches a pattern, in pages of [`LOCATED_MAX`]
-    /// files in bytewise name order. Result files are included.
+    /// files in bytewise name order. Result files are included, and the size of each includes its
+    /// job's parts, which are not listed.
     LocateMatching {
         /// The pattern. An empty pattern matches all files.
         pattern: String,

@@ -11,7 +11,7 @@ use crate::encoding::stored::since;
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
 use crate::source::kept::KeptColumn;
-use crate::types::{Digest, FileName};
+use crate::types::{Digest, FileName, NodeId};
 
 /// A job runs at most this many models with `--also`, in addition to its first model.
 pub const EXTRA_MODELS_MAX: usize = 8;
@@ -50,6 +50,10 @@ pub struct JobSpec {
     /// and if the client could not read the model's manifest.
     #[serde(deserialize_with = "since::<4, _, _>")]
     pub model_record: Option<Box<ModelRecord>>,
+    /// The node through which the job was submitted, which the coordinator fills in. It is the node
+    /// most likely to see the dataset as the user does, so it lists the dataset if it can.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub client_node: Option<NodeId>,
 }
 
 /// Identifies a submission that its sender may repeat.
@@ -217,6 +221,7 @@ impl JobSpec {
             limit: None,
             is_from_v2: false,
             model_record: None,
+            client_node: None,
         }
     }
 

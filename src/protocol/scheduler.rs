@@ -181,6 +181,13 @@ pub enum JobCommand {
     },
     /// Adds inputs to jobs. Only the coordinator proposes it to the Raft log.
     AddSplits(Vec<LoggedSplit>),
+    /// Deletes the result file and the parts of an ended job, whose rows a client has saved.
+    FreeRows {
+        /// The job whose rows are no longer needed.
+        job: JobId,
+        /// Where the rows went, as text for whoever asks for them: usually the path of a file.
+        moved_to: String,
+    },
 }
 
 impl From<JobSpec> for JobCommand {

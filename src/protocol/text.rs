@@ -13,7 +13,7 @@ pub fn positive<T: FromStr>(word: &str) -> Result<T, &'static str> {
 }
 
 /// Joins `items` with commas.
-pub(crate) fn list<T: ToString>(items: &[T]) -> String {
+pub fn list<T: ToString>(items: &[T]) -> String {
     let items: Vec<String> = items.iter().map(T::to_string).collect();
     items.join(", ")
 }

@@ -332,6 +332,14 @@ impl Jobs {
         true
     }
 
+    /// Records where the freed rows of `job` went, unless the job has left the history.
+    pub fn record_freed_rows(&mut self, job: JobId, moved_to: String) {
+        if let Some(job) = self.jobs.get_mut(&job) {
+            job.rows_moved_to = Some(moved_to);
+            self.revision += 1;
+        }
+    }
+
     /// Returns an unfinished job, or an ended one that is still in the history.
     pub fn job(&self, job: JobId) -> Option<&Job> {
         self.jobs.get(&job)

@@ -15,7 +15,7 @@ use dlc_protocol::failpoints::Failpoint;
 use dlc_protocol::results::stored_parts_prefix;
 use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
 use dlc_protocol::source::patterns::{Pattern, PatternError, compare_natural};
-use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, ServerId, Version};
+use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, JobId, ServerId, Version};
 use serde::{Deserialize, Serialize};
 
 /// Length of the history behind [`Catalog::changed_since`]. A reader that lags further must scan
@@ -188,6 +188,13 @@ impl Catalog {
         let files = self.files.range((after.map_or(Included(prefix), Excluded), Unbounded));
         let files = files.take_while(|(name, _)| name.as_str().starts_with(prefix.as_str()));
         files.filter(|(_, file)| !file.versions.is_empty()).map(|(name, _)| name)
+    }
+
+    /// Returns the total size of the parts that have the rows of `job`.
+    pub fn bytes_of_parts(&self, job: JobId) -> u64 {
+        let prefix = stored_parts_prefix(job);
+        let parts = self.names_with_prefix(&prefix, None).filter_map(|name| self.newest(name));
+        parts.map(|record| record.blob.bytes).sum()
     }
 
     /// Iterates over the names after `after` that match `pattern`, each with its newest blob.

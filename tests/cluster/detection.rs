@@ -91,7 +91,8 @@ fn boxes_are_compared_with_annotations_and_drawn() {
     let dir = dir.path();
     let cluster = start_cluster(dir, 1, 3);
     fs::write(dir.join("coco.json"), annotations().to_string()).unwrap();
-    cluster.ok("n1", &["infer", "yolo.onnx", "./photos/", "--out", "boxes.parquet"]);
+    cluster.ok("n1", &["infer", "yolo.onnx", "./photos/"]);
+    cluster.ok("n1", &["wait", "0"]);
     fs::write(dir.join("config.json"), "{}").unwrap();
     assert!(cluster.refused("n1", &["evaluate", "0"]).contains("--annotations"));
     let malformed = cluster.refused("n1", &["evaluate", "0", "--annotations", "config.json"]);

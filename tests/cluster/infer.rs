@@ -119,6 +119,74 @@ fn a_cluster_gets_a_job_only_if_its_table_can_be_written() {
 }
 
 #[test]
+fn a_cluster_frees_the_rows_of_a_job_only_once_its_file_and_report_are_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_model_and_photos(dir);
+    let share = dir.join("photos").display().to_string();
+    let mut cluster = Cluster::without_models(dir);
+    cluster.start_with("n1", &["--join", "--share", &share]).unwrap();
+    cluster.wait_for_members(1);
+    let words = |line: &'static str| Vec::from_iter(line.split(' '));
+    let bytes = |command: &str, prefix: &str| -> u64 {
+        let files = cluster.json("n1", &[command])["files"].take();
+        let files = files.as_array().unwrap().iter();
+        let files = files.filter(|file| file["file"].as_str().unwrap().starts_with(prefix));
+        files.map(|file| file["bytes"].as_u64().unwrap()).sum()
+    };
+
+    // Job 0 cannot write its table, and job 1 cannot write its report.
+    for line in [
+        "infer net.onnx photos --out gone/rows.csv",
+        "infer net.onnx photos --out rows.csv --report gone/page.html",
+    ] {
+        fs::create_dir(dir.join("gone")).unwrap();
+        let command = dlc_command(cluster.nodes["n1"].addr, dir, &words(line));
+        let (child, stall) = start_stalled(dir, command);
+        fs::remove_dir(dir.join("gone")).unwrap();
+        drop(stall);
+        assert_eq!(child.wait_with_output().unwrap().status.code(), Some(1));
+    }
+    cluster.ok("n1", &words("infer net.onnx photos --out -"));
+    for job in ["0", "1", "2"] {
+        assert_eq!(cluster.ok("n1", &["results", job, "-"]).lines().count(), 1 + IMAGES);
+        let name = format!("{job}.csv");
+        assert!(bytes("store", &format!("{name}/rows")) > 0);
+        assert_eq!(bytes("ls", &name), bytes("store", &name));
+    }
+
+    fs::write(dir.join("photos/0.png"), b"\x89PNG\r\n\x1a\n").unwrap();
+    let output = cluster.dlc("n1", &words("infer net.onnx photos --out rows.csv --report r.html"));
+    assert_eq!(output.status, 3, "{output:?}");
+    assert_eq!((bytes("ls", "3.csv"), bytes("store", "3.csv")), (0, 0));
+    assert_eq!(cluster.finished_queries("n1")[3], IMAGES as u64);
+    let file = dir.canonicalize().unwrap().join("rows.csv").display().to_string();
+    for line in ["results 3 -", "tail 3 1", "get 3.csv x", "evaluate 3", "ls 3.csv", "wait 3"] {
+        let output = cluster.dlc("n1", &words(line));
+        assert!(output.status != 0 && output.stderr.contains(&file), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn the_node_that_the_client_contacts_lists_the_dataset_and_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_model_and_photos(dir);
+    let share = dir.join("photos").display().to_string();
+    let mut cluster = Cluster::without_models(dir);
+    for name in ["n1", "n2"] {
+        cluster.start_with(name, &["--join", "--share", &share]).unwrap();
+    }
+    cluster.wait_for_members(2);
+    for name in ["n1", "n2"] {
+        let summary = cluster.ok(name, &["infer", "net.onnx", "photos", "--out", "rows.csv"]);
+        assert!(summary.contains(&format!("listed by node {name}")), "{summary}");
+    }
+    let summary = cluster.ok("n1", &["wait", "1"]);
+    assert!(summary.contains("listed by node n2") && summary.contains("rows.csv"), "{summary}");
+}
+
+#[test]
 fn a_private_node_is_offered_and_works_beside_a_running_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

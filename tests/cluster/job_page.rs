@@ -247,7 +247,8 @@ fn the_sample_of_the_gallery_is_limited_in_bytes() {
     fs::write(dir.join("photos/list.jsonl"), record.repeat(70)).unwrap();
     let cluster = start_cluster(dir, 2);
     let infer = ["infer", "net.onnx", "./photos/list.jsonl", "--task", "classification"];
-    cluster.ok("n1", &[&infer[..], &["--keep", "note", "--out", "rows.parquet"]].concat());
+    cluster.ok("n1", &[&infer[..], &["--keep", "note"]].concat());
+    cluster.ok("n1", &["wait", "0"]);
     let (addr, token) = split_url(&dashboard_url(&cluster, "n1"));
     let gallery = get(addr, &format!("/api/jobs/0/gallery?token={token}")).1;
     assert_eq!(serde_json::from_str::<Value>(&gallery).unwrap()["sampled"], 63);
@@ -384,7 +385,7 @@ fn the_page_says_once_that_uploaded_images_have_expired() {
     fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
     crate::custom_models::draw_bars(&dir.join("photos"));
     let cluster = start_cluster(dir, 1);
-    cluster.ok("n1", &["infer", "net.onnx", "photos", "-o", "rows.csv"]);
+    cluster.ok("n1", &["infer", "net.onnx", "photos", "-o", "-"]);
     wait_until("the upload has expired", TEMPORARY_TTL + TIMEOUT, || {
         !cluster.ok("n1", &["ls"]).contains("dlc-temporary")
     });

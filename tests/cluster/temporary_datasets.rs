@@ -39,17 +39,19 @@ fn uploaded_images_get_the_rows_that_they_get_in_place() {
     let dir = dir.path();
     let cluster = start(dir);
     let infer = |dataset: String| {
-        let output =
-            cluster.dlc("n1", &["--json", "infer", "net.onnx", &dataset, "--out", "o.csv"]);
+        let output = cluster.dlc("n1", &["--json", "infer", "net.onnx", &dataset]);
         assert_eq!(
             output.stderr.contains("uploading"),
             dataset.starts_with("local"),
             "{}",
             output.stderr
         );
-        let summary: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
-        let correct =
-            cluster.json("n1", &["evaluate", &summary["job"].to_string()])["correct"].take();
+        let submitted: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+        let job = &submitted["job"].to_string();
+        let summary = cluster.dlc("n1", &["--json", "wait", job]).stdout;
+        let summary: serde_json::Value = serde_json::from_str(&summary).unwrap();
+        cluster.ok("n1", &["results", job, "o.csv"]);
+        let correct = cluster.json("n1", &["evaluate", job])["correct"].take();
         (fs::read_to_string(dir.join("o.csv")).unwrap(), summary["omissions"].clone(), correct)
     };
     for glob in ["", "/*/[1d]*.png"] {

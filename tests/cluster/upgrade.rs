@@ -88,7 +88,9 @@ fn populate(dir: &Path) {
     };
     put("first");
     run(&cluster, "upload_data stripes");
-    run(&cluster, "infer net.onnx stripes --top 2 --embeddings --out rows.jsonl");
+    run(&cluster, "infer net.onnx stripes --top 2 --embeddings");
+    run(&cluster, "wait 0");
+    run(&cluster, "results 0 rows.jsonl");
     force_snapshot(&cluster);
     put("second");
     run(&cluster, "infer net stripes --out tables/stripes/");

@@ -77,6 +77,16 @@ def test_batches_need_less_memory_than_their_table(node, cluster):
     assert after - before < 200 and after + program < 500
 
 
+def test_infer_frees_its_rows_and_names_no_temporary_file(node, cluster, monkeypatch):
+    monkeypatch.setenv("DLC_NODE", node)
+    assert dlc.infer("colors.onnx", ["photos/00.png"]).num_rows == 1
+    with pytest.raises(dlc.NotFoundError, match="went to the Python program"):
+        cluster.job(0).to_arrow()
+    summary = dlc.infer("colors.onnx", ["photos/00.png"], out="mine.parquet")
+    with pytest.raises(dlc.NotFoundError, match="went to /.*/mine.parquet"):
+        cluster.job(summary.job).to_arrow()
+
+
 def test_the_commissioned_job_runs_with_the_fetched_libtorch(node):
     for number in range(20):
         shutil.copy(require_file(f"data/samples/lenet{number}.png", "make data"), ".")

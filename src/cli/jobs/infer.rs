@@ -4,17 +4,16 @@
 //! as that is possible.
 //!
 //! With `--out DIR/`, the nodes write Parquet files (*parts*) to that directory, the *destination*.
-//! Otherwise the rows go to SDFS, from which this command downloads them for `--out FILE`. The
-//! command uses a *lasting* node of a running cluster, or a *temporary* node that ends with it.
+//! Otherwise the rows go to SDFS. For `--out FILE`, this command downloads them, and then frees
+//! them. It uses a *lasting* node of a running cluster, or a *temporary* node that ends with it.
 
 pub(crate) mod dataset;
 pub(crate) mod destination;
 mod submission;
 
 use std::io::IsTerminal as _;
-use std::num::NonZero;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dlc_client::jobs::request::{
     EXECUTION, INPUTS, JobRequest, OUTPUT, RowOptions, TableOptionError,
@@ -22,17 +21,18 @@ use dlc_client::jobs::request::{
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
 use dlc_model::postprocess::{self, ROWS};
-use dlc_protocol::client::{PublishedModel, Refusal};
+use dlc_protocol::client::{JobSummary, PublishedModel, Refusal};
 use dlc_protocol::job::{ExtraColumn, OutputSpec};
 use dlc_protocol::model::precision::Precision;
 use dlc_protocol::model::{ModelFiles, ModelOrigin, OutputKind};
+use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::source::kept::KeptColumn;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
 use dlc_protocol::source::selection::{Selection, split_root};
 use dlc_protocol::types::{JobId, ModelName};
 use dlc_table::{Schema, TableFormat};
-use dlc_util::parent;
 use dlc_util::terminal::{counted, notice};
+use dlc_util::{parent, progress};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
@@ -47,6 +47,12 @@ use crate::output::table_output::{STDOUT, TableOutput, TablePath, is_table_path}
 use crate::syntax::{arguments, labels};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
+/// The duration from which the user of a temporary node is told that the job cannot be continued.
+const LONG_JOB_SECONDS: f64 = 300.0;
+/// How long tasks must have run before they predict a job's duration. The first are untypically
+/// slow.
+const MEASURED_TIME_MIN: Duration = Duration::from_secs(2);
+
 /// The arguments of `infer`: the job's request, and the options that concern only this client.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct InferArguments {
@@ -54,7 +60,7 @@ pub struct InferArguments {
     ///
     /// With DIR/ or s3://BUCKET/PREFIX/, dlc writes a table of Parquet files. If you run the
     /// command again, it computes only the missing rows. To a pipe, or to - for standard output,
-    /// dlc writes CSV.
+    /// dlc writes CSV. Once a file is written, the cluster frees its own copy of the rows.
     ///
     /// With --out, the command needs no cluster. Without it, the command submits the job to a
     /// running cluster, and returns at once. If no cluster runs and DATASET is one image, it prints
@@ -92,6 +98,9 @@ pub struct InferArguments {
     /// On a cluster, return without waiting for DIR/ to be written
     #[arg(long, requires = "out", help_heading = EXECUTION, hide_short_help = true)]
     pub(crate) detach: bool,
+    /// Says that the Python package reads and deletes the file of --out, so no user knows its name
+    #[arg(long, requires = "out", hide = true)]
+    temporary_out: bool,
 }
 
 impl InferArguments {
@@ -222,8 +231,7 @@ pub(crate) fn infer(
     if caller.node == NodeKind::Lasting {
         notice(&format!("submitted job {job}"));
     }
-    let limit = arguments.request.limit;
-    match wait_and_write(client, job, limit, output, report, suggestion, caller) {
+    match wait_and_write(client, job, arguments, output, report, suggestion, caller) {
         Err(CommandError::Client(ClientError::Interrupted)) => match caller.node {
             NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.into() }.into()),
             NodeKind::Temporary => Err(InferError::JobDiscarded.into()),
@@ -327,14 +335,14 @@ fn warn_of_flowers(PublishedModel { model, .. }: &PublishedModel) {
 fn wait_and_write(
     client: &mut Client,
     job: JobId,
-    limit: Option<NonZero<u64>>,
+    arguments: &InferArguments,
     output: TableOutput,
     report: Option<ReportFile>,
     suggestion: Suggestion,
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let started = Instant::now();
-    let ended = wait::follow(client, job, caller.node, suggestion)?;
+    let ended = follow(client, job, caller.node, suggestion)?;
     let mut json = wait::describe(&ended);
     json["rows"] = json!(ended.stats.count);
     if let Err(error) = wait::check_completed(&ended) {
@@ -356,7 +364,12 @@ fn wait_and_write(
     let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
     let mut text = summary::of_file(shown_path, written.bytes, pace);
     add_accuracy(client, &ended, &mut text, &mut json);
-    if limit.is_some()
+    text += &summary::name_listers(&ended);
+    // Nothing shows that the reader of a pipe has kept the rows, so only a file frees them.
+    if let Some(file) = written.file.as_ref().filter(|_| caller.node == NodeKind::Lasting) {
+        free_rows(client, job, file, arguments);
+    }
+    if arguments.request.limit.is_some()
         && let Some(estimate) = summary::estimate_million(&ended, &written)
     {
         text = format!("{text}\n{estimate}");
@@ -376,6 +389,51 @@ fn wait_and_write(
         errors => Err(InferError::TableErrorRows { path, errors, rows: ended.stats.count }.into()),
     };
     wait::finish(text, json, caller)
+}
+
+/// Shows the progress of `job` until it has ended. Warns once if the job is long, and an
+/// interruption would discard its rows.
+fn follow(
+    client: &mut Client,
+    job: JobId,
+    node: NodeKind,
+    suggestion: Suggestion,
+) -> Result<JobSummary, CommandError> {
+    let mut may_warn = node == NodeKind::Temporary;
+    wait::follow_with(client, job, node, suggestion, |running| {
+        if may_warn && estimate_seconds(running) > Some(LONG_JOB_SECONDS) {
+            may_warn = false;
+            progress::notice(
+                "this job will take more than five minutes, and an interruption discards its rows: \
+                 only a job with `--out DIR/` can be continued",
+            );
+        }
+    })
+}
+
+/// Estimates the duration of a running job. While its total is unknown, that is a lower bound.
+fn estimate_seconds(running @ JobSummary { stats, stages, .. }: &JobSummary) -> Option<f64> {
+    if stages.total.total() < MEASURED_TIME_MIN {
+        return None;
+    }
+    let inputs_left = running.expected_total().unwrap_or(stats.total).saturating_sub(stats.count);
+    Some(stats.seconds + inputs_left as f64 / stages.rate())
+}
+
+/// Frees the rows of `job` in SDFS, now that `file` has them. The user has the table, so a failure
+/// is only a warning.
+fn free_rows(client: &mut Client, job: JobId, file: &Path, arguments: &InferArguments) {
+    let moved_to = if arguments.temporary_out {
+        "the Python program that started the job".into()
+    } else {
+        file.display().to_string()
+    };
+    if let Err(error) = client.change(JobCommand::FreeRows { job, moved_to }) {
+        notice(&format!(
+            "warning: the cluster may still have the rows of job {job}, which `delete {job}.csv` \
+             frees: {error}"
+        ));
+    }
 }
 
 /// Why `infer --out FILE` has not written a result for each input.

@@ -59,6 +59,17 @@ pub(crate) fn follow(
     node: NodeKind,
     suggestion: Suggestion,
 ) -> Result<JobSummary, CommandError> {
+    follow_with(client, job, node, suggestion, |_| {})
+}
+
+/// Works like [`follow`], and also calls `observe` with each state of the running job.
+pub(crate) fn follow_with(
+    client: &mut Client,
+    job: JobId,
+    node: NodeKind,
+    suggestion: Suggestion,
+    mut observe: impl FnMut(&JobSummary),
+) -> Result<JobSummary, CommandError> {
     let interruptible = Interruptible::begin();
     let mut last_notice = None;
     let mut bar = None;
@@ -76,6 +87,7 @@ pub(crate) fn follow(
                 bar
             });
             show_progress(bar, summary);
+            observe(summary);
             if !has_named_column && let Some(text) = describe_column(info) {
                 bar.suspend(|| notice(&text));
                 has_named_column = true;
@@ -212,14 +224,26 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
     if let Some((parts, _)) = &info.parts {
         check_stale(ended, &parts.root)?;
     }
+    let listers = summary::name_listers(ended);
+    let moved_to = ended.rows_moved_to.as_ref();
     if errors > 0 {
         if let Some(limit) = stages::describe_limit(&ended.stages.total) {
             notice(&format!("the job was {limit}"));
         }
-        return Err(JobError::ErrorRows { job, errors, rows }.into());
+        if !listers.is_empty() {
+            notice(listers.trim_start());
+        }
+        let place = match moved_to {
+            Some(place) => format!("they went to {place}"),
+            None => format!("`results {job} FILE` writes them"),
+        };
+        return Err(JobError::ErrorRows { job, errors, rows, place }.into());
     }
     let count = counted(rows, "row");
-    let mut text = format!("Job {job} has ended: `results {job} FILE` writes its {count}");
+    let mut text = match moved_to {
+        Some(place) => format!("Job {job} has ended, and its {count} went to {place}"),
+        None => format!("Job {job} has ended: `results {job} FILE` writes its {count}"),
+    };
     if let Some((parts, _)) = &info.parts {
         text = format!(
             "Job {job} has ended. {}",
@@ -227,7 +251,8 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
         );
         text += &summary::locate_table(ended);
     }
-    if info.accuracy.is_some() {
+    text += &listers;
+    if info.accuracy.is_some() && moved_to.is_none() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
     }
     if let Some(limit) = stages::describe_limit(&ended.stages.total) {
@@ -321,11 +346,10 @@ enum JobError {
     Cancelled { job: JobId, out: String, rows: u64, inputs: u64 },
     /// The job of `wait` has completed, but some of its rows are errors.
     #[error(
-        "job {job} has completed, with errors in {} of its {} rows: `results {job} FILE` writes \
-         them with their reasons",
+        "job {job} has completed, with errors in {} of its {} rows: {place} with their reasons",
         HumanCount(*.errors), HumanCount(*.rows)
     )]
-    ErrorRows { job: JobId, errors: u64, rows: u64 },
+    ErrorRows { job: JobId, errors: u64, rows: u64, place: String },
     /// A job has written its table, and has kept earlier results for inputs that it could not read.
     #[error(
         "{out} has {}, whose {} could not be read. Each keeps its earlier result. To clear \

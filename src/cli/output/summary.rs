@@ -8,6 +8,7 @@ use std::path::Path;
 
 use dlc_protocol::client::JobSummary;
 use dlc_protocol::parts::{Landmark, PartsSpec};
+use dlc_protocol::text::list;
 use dlc_util::progress;
 use dlc_util::terminal::counted;
 use dlc_util::units::{format_bytes, format_number, format_seconds};
@@ -75,6 +76,18 @@ pub(crate) fn of_parts(
         text += &format!(", {}", format_bytes(table.bytes));
     }
     text
+}
+
+/// Returns a further line that names the nodes that have listed the dataset of a job on several
+/// nodes, whose copies of the dataset may differ. Otherwise returns an empty string.
+pub(crate) fn name_listers(JobSummary { info, stages, member_count, .. }: &JobSummary) -> String {
+    let nodes = match &info.listers[..] {
+        [] => return String::new(),
+        [_] if *member_count == 1 && stages.nodes.len() <= 1 => return String::new(),
+        [node] => format!("node {node}"),
+        nodes => format!("nodes {}", list(nodes)),
+    };
+    format!("\nThe dataset was listed by {nodes}")
 }
 
 /// Returns a further line that says where the table of a completed job is, if the user may not see

@@ -34,6 +34,7 @@ pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     let output = &info.output;
     let reasons = choices.iter().map(|(node, choice)| (node, &choice.reasons));
     let reasons = BTreeMap::from_iter(reasons.filter(|(_, reasons)| !reasons.is_empty()));
+    job["listed_by"] = json!(info.listers);
     job["precision"] = json!(info.precision);
     job["arithmetic"] = json!(arithmetic_by_node(summary));
     job["arithmetic_reasons"] = json!(reasons);

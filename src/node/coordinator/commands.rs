@@ -109,6 +109,9 @@ impl Coordinator {
             // This node may be deposed without knowing it, and would then answer with stale state.
             Request::Read(request) => self.pending.new_reads.push((to, request)),
             Request::Change(id, mut change) => {
+                if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change {
+                    spec.client_node = Some(to.server.node.clone());
+                }
                 if let Change::Job(JobCommand::Submit { spec, .. }) = &mut change
                     && spec.source == SourceSpec::Sdfs
                 {
@@ -276,7 +279,9 @@ impl Coordinator {
                 | Completed { .. },
             ) => Err(Refusal::CoordinatorOnly),
             Change::Catalog(EndRebuild | SetRetention(_))
-            | Change::Job(Publish { .. } | RemoveModel(_) | Control { .. } | CancelAll) => Ok(()),
+            | Change::Job(
+                Publish { .. } | RemoveModel(_) | Control { .. } | CancelAll | FreeRows { .. },
+            ) => Ok(()),
         }
     }
 

@@ -50,7 +50,7 @@ impl Coordinator {
             }
             ReadRequest::Datasets => Reply::Datasets(ctx.state.datasets.describe()),
             ReadRequest::Replicas(name) => {
-                let record = catalog.newest(name).ok_or(Refusal::NotFound(name.clone()));
+                let record = catalog.newest(name).ok_or_else(|| ctx.state.explain_missing(name));
                 Reply::Located(vec![self.locate_readable(ctx, record?)])
             }
             ReadRequest::UnderReplicated => Reply::UnderReplicated(self.under_replicated(ctx)),
@@ -149,9 +149,15 @@ impl Coordinator {
         after: Option<&FileName>,
     ) -> Result<Reply, PatternError> {
         let parsed = Pattern::new(if pattern.is_empty() { "*" } else { pattern })?;
-        let found = ctx.state.catalog.matching_after(&parsed, after);
-        let located =
-            Vec::from_iter(found.take(LOCATED_MAX).map(|record| self.locate_readable(ctx, record)));
+        let catalog = &ctx.state.catalog;
+        let mut located = Vec::new();
+        for record in catalog.matching_after(&parsed, after).take(LOCATED_MAX) {
+            let mut version = self.locate_readable(ctx, record);
+            if let Some(job) = record.blob.name.job() {
+                version.file.blob.bytes += catalog.bytes_of_parts(job);
+            }
+            located.push(version);
+        }
         // An empty later page is just the end of the list, and an empty SDFS is no error.
         if located.is_empty() && after.is_none() && !pattern.is_empty() {
             return Err(PatternError::NoMatch(pattern.into()));
@@ -239,10 +245,12 @@ impl Coordinator {
             loading: self.scheduler.explain_loading(job, ctx.now),
             task_times: job.task_times.clone(),
             stages: job.stages.clone(),
+            member_count: ctx.view.members.len(),
             choices: job.choices.clone(),
             has_unstored_rows: self.scheduler.has_unstored_rows(job),
             omissions: Omissions::default(),
             location: None,
+            rows_moved_to: job.rows_moved_to.clone(),
         }
     }
 

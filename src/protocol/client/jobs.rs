@@ -63,6 +63,8 @@ pub struct JobInfo {
     pub output: OutputSpec,
     /// Whether a node is still listing the job's inputs, so that their number may grow.
     pub is_listing: bool,
+    /// The nodes that have listed the dataset, and so have decided which files are inputs.
+    pub listers: Vec<NodeId>,
     /// The number of directory entries listed so far that are not inputs.
     pub skipped: u64,
     /// Why the job has failed, or why it waits. Always set for a job that makes no progress.
@@ -135,6 +137,8 @@ pub struct JobSummary {
     pub task_times: TaskTimes,
     /// The time that the job's tasks have spent in each stage.
     pub stages: JobStages,
+    /// The number of the cluster's live members.
+    pub member_count: usize,
     /// The arithmetic of each node.
     pub choices: ArithmeticChoices,
     /// Whether the failure of a single node could lose some of the job's rows: they are being
@@ -146,6 +150,9 @@ pub struct JobSummary {
     /// Where the job's input files are. Only the reply to
     /// [`Progress`](super::ReadRequest::Progress) has it.
     pub location: Option<FileLocation>,
+    /// Where the job's rows went, if the cluster has
+    /// [freed](crate::scheduler::JobCommand::FreeRows) them.
+    pub rows_moved_to: Option<String>,
 }
 
 impl JobSummary {

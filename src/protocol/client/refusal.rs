@@ -199,6 +199,17 @@ pub enum Refusal {
     /// The result file of an unfinished job cannot be deleted.
     #[error("job {0} has not ended, so its result file is incomplete: `cancel {0}` ends it")]
     JobRunning(JobId),
+    /// The job's rows were [freed](crate::scheduler::JobCommand::FreeRows).
+    #[error(
+        "the rows of job {job} went to {moved_to}, so the cluster has freed them: use that copy, \
+         or run the job again"
+    )]
+    RowsFreed {
+        /// The job whose rows were asked for.
+        job: JobId,
+        /// Where the rows went.
+        moved_to: String,
+    },
     /// The job has all its rows, or was cancelled.
     #[error("job {0} has ended: its rows are final")]
     JobEnded(JobId),

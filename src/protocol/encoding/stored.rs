@@ -14,9 +14,9 @@ use crate::types::Digest;
 
 /// The version of the binary layout that this program writes. All kinds of stored values have this
 /// one version, because they have Rust types in common.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 /// The layout of the previous release, and the oldest layout in which a [`Stored`] value is read.
-const PREVIOUS_VERSION: u8 = 3;
+const PREVIOUS_VERSION: u8 = 4;
 
 thread_local! {
     /// The version that [`in_version`] is decoding. Serde has no parameter to pass it down.

@@ -21,9 +21,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encode;
+use crate::encoding::stored::since;
 use crate::sdfs::{LocatedBlob, UploadedFile};
 use crate::source::listing::{Cursor, CursorId, Findings, ListedFile, ListedPage, ReadId, Source};
-use crate::types::{Digest, JobId};
+use crate::types::{Digest, JobId, NodeId};
 
 /// The Raft log's record of a new split. Its inputs get the next free indexes of its job. The
 /// record is ignored unless its `cursor` is the position up to which its root or shard has been
@@ -42,6 +43,9 @@ pub struct LoggedSplit {
     pub content: SplitContent,
     /// The next cursor, and what the listing has found apart from inputs.
     pub findings: Findings,
+    /// The node that has listed the split, if it is a page of the root.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub lister: Option<NodeId>,
 }
 
 /// How to find the inputs of a [`LoggedSplit`].

@@ -143,7 +143,8 @@ def _rows_file(
     """Runs the job, and yields its Parquet file. If a later step fails, the file is preserved."""
     file = scratch / "rows.parquet"
     try:
-        ended = Cluster()._infer(model, dataset, [f"--out={file}", *extra], scratch, progress)
+        arguments = [f"--out={file}", "--temporary-out", *extra]
+        ended = Cluster()._infer(model, dataset, arguments, scratch, progress)
         rows = summarize(ended, dataset.errors).rows
         # The columns that `keep` copies are matched with the result rows by position.
         if dataset.kept is not None and rows != dataset.kept.num_rows:

@@ -25,6 +25,7 @@ impl Scheduler {
     pub fn info(&self, job: &Job, now: Time, uptime: Duration) -> JobInfo {
         let explain_wait =
             || self.jobs.get_running(job.id)?.explain_wait(now, uptime, job, &self.nodes);
+        let listers = job.inputs.listing().map(|listing| &listing.listers);
         JobInfo {
             job: job.id,
             model: job.model.name.clone(),
@@ -40,6 +41,7 @@ impl Scheduler {
                 .and_then(|listing| listing.source.selection.column.clone()),
             output: job.spec.output.clone(),
             is_listing: job.is_listing(),
+            listers: listers.into_iter().flatten().cloned().collect(),
             skipped: job.skipped().total(),
             problem: job.failure.clone().or_else(explain_wait),
             accuracy: (job.accuracy.labelled > 0).then(|| job.accuracy.clone()),

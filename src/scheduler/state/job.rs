@@ -112,6 +112,9 @@ pub struct Job {
     /// The arithmetic of each node.
     #[serde(deserialize_with = "since::<4, _, _>")]
     pub choices: ArithmeticChoices,
+    /// Where the rows went, once they are [freed](dlc_protocol::scheduler::JobCommand::FreeRows).
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub rows_moved_to: Option<String>,
 }
 
 impl Job {
@@ -345,6 +348,7 @@ impl Job {
             task_times: TaskTimes::default(),
             stages: JobStages::default(),
             choices: ArithmeticChoices::default(),
+            rows_moved_to: None,
             largest_task: 0,
             throughput: SlidingWindowRate::default(),
         }

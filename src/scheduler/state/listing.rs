@@ -1,7 +1,7 @@
 //! The replicated state of listing a root: its cursors, and its unfinished
 //! [splits](dlc_protocol::scheduler::splits).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use dlc_protocol::source::kept;
 use dlc_protocol::source::listing::{Cursor, CursorId, Source};
 use dlc_protocol::source::omissions::Skipped;
 use dlc_protocol::source::selection::join_glob;
-use dlc_protocol::types::{BlobId, Digest};
+use dlc_protocol::types::{BlobId, Digest, NodeId};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,9 @@ pub struct Listing {
     pub claimed: RangeSet<u64>,
     #[serde(deserialize_with = "since::<4, _, _>")]
     estimate: InputEstimate,
+    /// The nodes that have listed pages of the root.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub(crate) listers: BTreeSet<NodeId>,
 }
 
 /// Consecutive inputs of a listed directory or of a shard, and how to find them again.
@@ -68,6 +71,7 @@ impl Listing {
             page_count: 0,
             claimed: RangeSet::new(),
             estimate: InputEstimate::default(),
+            listers: BTreeSet::new(),
         }
     }
 
@@ -155,6 +159,7 @@ impl Listing {
         assert!(self.is_continued_by(split), "the split is out of date");
         self.advance(split);
         self.estimate.add(split);
+        self.listers.extend(split.lister.clone());
         let (page, digest) = match &split.content {
             SplitContent::Shard(digest) => (None, *digest),
             SplitContent::Page { file, .. } => {

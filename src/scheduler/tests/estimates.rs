@@ -37,7 +37,7 @@ impl Log {
 
     fn add(&mut self, id: CursorId, count: u32, content: SplitContent, findings: Findings) {
         let cursor = self.listing().cursors[&id].clone();
-        let split = LoggedSplit { job: JOB, id, cursor, count, content, findings };
+        let split = LoggedSplit { job: JOB, id, cursor, count, content, findings, lister: None };
         assert!(self.0.add_split(&split));
     }
 

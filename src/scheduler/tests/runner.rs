@@ -20,6 +20,7 @@ use dlc_protocol::scheduler::held::PartFailure;
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{JobControl, LoadFailure};
 use dlc_protocol::source::listing::Access;
+use dlc_protocol::text::list;
 use dlc_protocol::types::{Digest, JobId, NodeId};
 use test_fixtures::{blob, inputs, model, node, row};
 
@@ -50,8 +51,10 @@ enum Command {
     Kill(String),
     /// `leave NODE` removes a node from the members, but lets it run on.
     Leave(String),
-    /// `unload [refused=REASON]` takes the model from all nodes.
-    Unload(#[arg(key = "refused")] Option<String>),
+    /// `unload [NODE...] [refused=REASON]` takes the model from nodes.
+    Unload(#[arg(optional)] Vec<String>, #[arg(key = "refused")] Option<String>),
+    /// `load NODE` ends a node's load of the model.
+    Load(String),
     /// `elect [behind=true]` replaces the leader. A leader that is behind has applied no log entry.
     Elect(#[arg(key = "behind", optional)] bool),
     /// `catch_up` lets a leader that is behind apply the log.
@@ -69,8 +72,8 @@ enum Command {
     },
     /// `damage denied|reordered` changes `/data`. See [`Damage`].
     Damage(String),
-    /// `submit [inputs=N] [batch=N] [output=OUTPUT]` starts a job over N files in SDFS, or else
-    /// over `/data`. See [`Runner::submit`] for the outputs.
+    /// `submit [inputs=N] [batch=N] [output=OUTPUT] [via=NODE]` starts a job over N files in SDFS,
+    /// or else over `/data`. See [`Runner::submit`] for the outputs.
     Submit {
         #[arg(key)]
         inputs: Option<u32>,
@@ -78,6 +81,8 @@ enum Command {
         batch: Option<u32>,
         #[arg(key)]
         output: Option<String>,
+        #[arg(key)]
+        via: Option<String>,
     },
     /// `pause`, `resume` and `cancel` control the first job.
     Pause,
@@ -114,6 +119,8 @@ enum Command {
     Status,
     /// `stats` prints the rate, the nodes and the estimated total of each job.
     Stats,
+    /// `listers` prints the nodes that have listed the root of the first job.
+    Listers,
     /// `costs` prints the number of tasks, inputs and reads of shards.
     Costs,
     /// `rows [errors=true]` prints the stored rows of the first job, or which of them are errors.
@@ -183,7 +190,11 @@ impl Runner {
                 self.cluster.machine(&node(name)).is_leaving = true;
                 self.cluster.announce_members();
             }
-            Command::Unload(reason) => self.unload(reason.as_deref()),
+            Command::Unload(names, reason) => self.unload(names, reason.as_deref()),
+            Command::Load(name) => {
+                let now = self.cluster.now;
+                self.cluster.machine(&node(name)).load_model(now, "lenet");
+            }
             Command::Elect(is_behind) => {
                 self.unapplied = is_behind.then(|| std::mem::take(&mut self.cluster.jobs));
                 self.cluster.fail_over();
@@ -195,8 +206,8 @@ impl Runner {
                 self.cluster.dataset = Dataset::new(*shards, ranges.unwrap_or(1), *images)
             }
             Command::Damage(kind) => self.cluster.dataset.damage = Some(parse_damage(kind)?),
-            Command::Submit { inputs, batch, output } => {
-                self.submit(*inputs, *batch, output.as_deref())?
+            Command::Submit { inputs, batch, output, via } => {
+                self.submit(*inputs, *batch, output.as_deref(), via.as_deref().map(node))?
             }
             Command::Pause => self.control(JobControl::Pause)?,
             Command::Resume => self.control(JobControl::Resume)?,
@@ -221,6 +232,9 @@ impl Runner {
             Command::Show(texts) => self.shown = texts.clone(),
             Command::Status => return Ok(status(&self.cluster)),
             Command::Stats => return Ok(stats(&self.cluster)),
+            Command::Listers => {
+                return Ok(vec![format!("listed by {}", list(&self.cluster.info(JOB).listers))]);
+            }
             Command::Costs => return Ok(costs(&self.cluster)),
             Command::Rows(false) => return Ok(rows(&self.cluster)),
             Command::Rows(true) => return Ok(error_rows(&self.cluster)),
@@ -312,13 +326,15 @@ impl Runner {
         }
     }
 
-    fn unload(&mut self, refusal: Option<&str>) {
+    fn unload(&mut self, names: &[String], refusal: Option<&str>) {
         let key = model("lenet").key();
-        for machine in self.cluster.machines.values_mut() {
+        let now = self.cluster.now;
+        for name in self.nodes(names) {
+            let machine = self.cluster.machine(&name);
             machine.worker.models.handle_unloaded(std::slice::from_ref(&key));
             if let Some(reason) = refusal {
                 let failure = Err(LoadFailure::Refused(reason.into()));
-                machine.worker.models.handle_loaded(self.cluster.now, key.clone(), failure);
+                machine.worker.models.handle_loaded(now, key.clone(), failure);
             }
             machine.worker.report_now();
         }
@@ -337,6 +353,7 @@ impl Runner {
         count: Option<u32>,
         batch_size: Option<u32>,
         output: Option<&str>,
+        client_node: Option<NodeId>,
     ) -> Result<()> {
         let labels = JobSpec { batch_size, ..spec("lenet") };
         let marker = Landmark::Marker { directory: "/out".into() };
@@ -348,7 +365,7 @@ impl Runner {
             Some(other) => return Err(format!("there is no output {other}").into()),
         };
         let inputs = count.map_or(self.cluster.dataset.inputs(), |count| inputs(count).into());
-        let job = self.cluster.submit(spec, inputs);
+        let job = self.cluster.submit(JobSpec { client_node, ..spec }, inputs);
         if output == Some("table") {
             self.cluster.open_table(job);
         }

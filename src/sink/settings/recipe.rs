@@ -59,6 +59,7 @@ impl Recipe {
             source: _,
             uploaded: _,
             limit: _,
+            client_node: _,
             // These decide how the job runs, and how it is recorded.
             sink: _,
             batch_size: _,

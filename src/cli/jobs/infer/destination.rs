@@ -131,6 +131,7 @@ pub(super) fn wait_for_parts(
     }
     let mut text = summary::of_parts(&ended, out, seconds);
     add_accuracy(client, &ended, &mut text, &mut json);
+    text += &summary::name_listers(&ended);
     if caller.node == NodeKind::Lasting {
         text += &summary::locate_table(&ended);
     }

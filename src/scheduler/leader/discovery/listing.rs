@@ -1,5 +1,8 @@
 //! Lists a job's root: asks a node that can read it for one page at a time.
 //!
+//! The nodes may have different copies of a dataset. The job should have the files that its user
+//! sees, so the [client's node](dlc_protocol::job::JobSpec::client_node) lists whenever it can.
+//!
 //! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::source::listing`].
 //! The shards that the listing finds are left to [`shard_reads`](super::shard_reads).
 
@@ -15,6 +18,7 @@ use crate::Retransmitter;
 use crate::leader::context::Context;
 use crate::leader::nodes::Nodes;
 use crate::leader::outbox::SchedulerOutput;
+use crate::leader::readers::CHECK_PATIENCE;
 use crate::leader::source_health::SourceHealth;
 use crate::state::{Job, Listing};
 use crate::worker::WINDOW_MAX;
@@ -34,8 +38,8 @@ pub(super) struct Lister {
     awaited: Option<Retransmitter>,
     /// The request for a lost page, or the proposal to fail the job.
     remedy: Retransmitter,
-    /// When the [`CHECK_GRACE`] ends.
-    grace_end: Option<Time>,
+    /// Since when the listing waits for nodes to check the root. `None` if no check is missing.
+    waiting_since: Option<Time>,
 }
 
 impl Lister {
@@ -55,17 +59,17 @@ impl Lister {
         if job.awaits_destination() || !job.is_listing() && lost_page.is_none() {
             return;
         }
-        // The node that lists the first page decides what the other nodes must see in the root.
-        // Without a wait, that would be the fastest node, even if only it has a wrong mount.
-        if listing.is_new() {
-            let grace_end = *self.grace_end.get_or_insert(now + CHECK_GRACE);
-            if now < grace_end && is_check_missing(job.id, listing, nodes) {
-                return ctx.outbox.wake_at(grace_end);
+        if let Some(patience) = patience_for_checks(job, listing, nodes) {
+            let end = *self.waiting_since.get_or_insert(now) + patience;
+            if now < end {
+                return ctx.outbox.wake_at(end);
             }
+        } else {
+            self.waiting_since = None;
         }
-        let capable = capable_nodes(job.id, listing, nodes, source);
+        let capable = capable_nodes(job, listing, nodes, source);
         if ctx.outbox.is_due(now, self.remedy) {
-            let remedy = match capable.first() {
+            let remedy = match self.choose_node(job, &capable) {
                 Some(node) => lost_page.map(|first| list_again(job, listing, node, first)),
                 None => give_up(job, listing, nodes, source),
             };
@@ -80,6 +84,13 @@ impl Lister {
         }
     }
 
+    /// Returns the node that should list next, among the `capable` nodes.
+    fn choose_node<'a>(&self, job: &Job, capable: &[&'a NodeId]) -> Option<&'a NodeId> {
+        let find =
+            |wanted: &Option<NodeId>| capable.iter().find(|node| Some(**node) == wanted.as_ref());
+        find(&job.spec.client_node).or(find(&self.node)).or(capable.first()).copied()
+    }
+
     fn request_next_page(&mut self, ctx: &mut Context, listing: &Listing, capable: &[&NodeId]) {
         let Some(cursor) = listing.cursors.get(&CursorId::ROOT) else { return };
         // Every member stores a cursor for each unfinished shard, so the listing of the root pauses
@@ -89,8 +100,9 @@ impl Lister {
         if listing.cursors.len() > shards_max || !listing.is_in_turn(CursorId::ROOT) {
             return;
         }
-        if self.node.as_ref().is_none_or(|node| !capable.contains(&node)) {
-            self.node = capable.first().copied().cloned();
+        let node = self.choose_node(ctx.job, capable).cloned();
+        if node != self.node {
+            self.node = node;
             self.awaited = None;
         }
         let Some(node) = &self.node else { return };
@@ -118,8 +130,15 @@ impl Lister {
     ) -> Option<String> {
         let listing = job.inputs.listing().filter(|_| job.is_listing())?;
         let root = &listing.source.root;
-        if let Some(node) = capable_nodes(job.id, listing, nodes, source).first() {
-            let node = self.node.as_ref().unwrap_or(node);
+        if self.awaited.is_none()
+            && let Some(node) = &job.spec.client_node
+            && patience_for_checks(job, listing, nodes) == Some(CHECK_PATIENCE)
+        {
+            return Some(format!(
+                "{node}, which the client has contacted, is still checking {root}"
+            ));
+        }
+        if let Some(node) = self.choose_node(job, &capable_nodes(job, listing, nodes, source)) {
             return Some(format!("{node} is listing {root}, which is slow or has few images"));
         }
         for (name, node) in nodes.iter() {
@@ -152,17 +171,18 @@ fn give_up(
 }
 
 /// Returns the nodes that may list the next page. All nodes later check their directory against the
-/// first page, so that page is left to the largest group of nodes that report the same fingerprint
-/// of the directory. The others presumably have a wrong mount.
+/// first page, so that page is left to one group of nodes that report the same fingerprint of the
+/// directory: the group of the client's node, or else the largest. The others presumably have a
+/// wrong mount.
 fn capable_nodes<'a>(
-    job: JobId,
+    job: &Job,
     listing: &Listing,
     nodes: &'a Nodes,
     source: &SourceHealth,
 ) -> Vec<&'a NodeId> {
     let mut groups: BTreeMap<Option<Digest>, Vec<&NodeId>> = BTreeMap::new();
     for (name, node) in nodes.iter() {
-        let fingerprint = match node.access(job) {
+        let fingerprint = match node.access(job.id) {
             Some(Access::Listable(fingerprint)) if listing.is_new() => Some(*fingerprint),
             Some(Access::Ready) if !listing.is_new() => None,
             // The witnesses may have been deleted. Having read an input shows just as well that the
@@ -172,9 +192,30 @@ fn capable_nodes<'a>(
         };
         groups.entry(fingerprint).or_default().push(name);
     }
-    // The names break a tie, so that jobs over the same mounts choose alike.
-    let largest = groups.into_values().min_by_key(|group| (Reverse(group.len()), group[0]));
-    largest.unwrap_or_default()
+    let best = groups.into_values().max_by_key(|group| {
+        let has_client_node =
+            job.spec.client_node.as_ref().is_some_and(|node| group.contains(&node));
+        // The names break a tie, so that jobs over the same mounts choose alike.
+        (has_client_node, group.len(), Reverse(group[0]))
+    });
+    best.unwrap_or_default()
+}
+
+/// Returns how long the listing should wait for nodes to check the root, or `None` if no check is
+/// missing that could change who lists.
+fn patience_for_checks(job: &Job, listing: &Listing, nodes: &Nodes) -> Option<Duration> {
+    if let Some(node) = job.spec.client_node.as_ref().and_then(|name| nodes.get(name)) {
+        let may_share = node.status().is_none() || listing.source.is_within(node.shares());
+        match node.access(job.id) {
+            Some(Access::Listable(_)) if listing.is_new() => return None,
+            // After the first page, every node checks the root again, even the node that listed it.
+            Some(Access::Listable(_)) | None if may_share => return Some(CHECK_PATIENCE),
+            _ => {}
+        }
+    }
+    // The node that lists the first page decides what the other nodes must see in the root. Without
+    // a wait, that would be the fastest node, even if only it has a wrong mount.
+    (listing.is_new() && is_check_missing(job.id, listing, nodes)).then_some(CHECK_GRACE)
 }
 
 /// Returns whether a node that may read the job's directory has not checked it yet.

@@ -85,7 +85,8 @@ impl NewSplit {
         assert!(!self.is_proposed, "the split is proposed twice");
         self.is_proposed = true;
         let findings = self.page.findings.clone();
-        LoggedSplit { job, id, cursor: self.cursor.clone(), count, content, findings }
+        let lister = (id == CursorId::ROOT).then(|| self.node.clone());
+        LoggedSplit { job, id, cursor: self.cursor.clone(), count, content, findings, lister }
     }
 }
 

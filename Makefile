@@ -76,7 +76,7 @@ deps gpu-libraries data samples data-flowers models wheel: prerequisites
 deps: ## downloads libtorch (540 MB), ONNX Runtime, OpenVINO and libjpeg-turbo into the user's cache; LIBTORCH=DIR uses your own
 	@bin/scripts/deps.sh
 
-# Release 0.3 had this name for `deps`.
+# Another name for `deps`.
 libtorch: deps
 
 gpu-libraries: ## downloads what ONNX models need to run on GPUs (1.5 GB) into the user's cache; PROVIDERS= (cuda webgpu)

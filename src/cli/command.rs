@@ -14,7 +14,7 @@ use crate::jobs::infer::{InferArguments, UsageError, dataset};
 use crate::local::embed_text::EmbedTextArguments;
 use crate::local::predictor::PackArguments;
 use crate::models::train::ProbeOptions;
-use crate::syntax::{mistakes, retired};
+use crate::syntax::mistakes;
 
 /// The sections of `help`, each with the name of its first command.
 const HELP_SECTIONS: [(&str, &str); 6] = [
@@ -445,8 +445,7 @@ fn help(name: &str) -> Result<String, &'static str> {
         return Ok(format!("`help COMMAND` shows its arguments.\n\n{}", list_commands()));
     }
     let mut commands = Command::command();
-    let advice = retired::replacement(name).unwrap_or("`help` lists the commands");
-    let command = commands.find_subcommand_mut(name).ok_or(advice)?;
+    let command = commands.find_subcommand_mut(name).ok_or("`help` lists the commands")?;
     let has_long_help = command.get_arguments().any(|argument| argument.get_long_help().is_some());
     let text = if has_long_help { command.render_long_help() } else { command.render_help() };
     Ok(Vec::from_iter(text.to_string().lines().map(str::trim_end)).join("\n"))
@@ -526,10 +525,6 @@ mod tests {
             ("keep-versions some", "whole number"),
             ("infer lenet lenet.png --top 0", "positive integer"),
             ("infer a b --threshold 50", "from 0 to 1"),
-            ("classify --top 3 photos", "dlc infer"),
-            ("help classify", "dlc infer"),
-            ("find dog photos", "search_table.py"),
-            ("infer a b --sort-into c", "sort_photographs.py"),
             ("infer a b --task segment", "segmentation, matting"),
             ("put 'a b", "quote"),
         ] {

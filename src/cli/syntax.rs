@@ -3,4 +3,3 @@
 pub(crate) mod arguments;
 pub(crate) mod labels;
 pub mod mistakes;
-pub(crate) mod retired;

@@ -224,8 +224,7 @@ fn resolve_output(request: &OutputRequest, manifest: &Manifest) -> Result<Output
 }
 
 fn digest_of_labels(labels: &[String]) -> Digest {
-    // Keep the encoding of release 0.1, whose tables record this digest. In that release, a label
-    // had a list of prompts and an optional group.
+    // Tables record this digest, so its encoding must not change, although it is redundant.
     let texts = Vec::from_iter(labels.iter().map(|label| (label, vec![label], None::<String>)));
     Digest::of(&dlc_protocol::encode(&texts))
 }

@@ -37,7 +37,7 @@ use dlc_model::postprocess::{OutputRequest, RequestError};
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::model::{FileRef, HubCommit, Model, ModelFiles, ModelOrigin, OutputKind};
 use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::{ModelName, NameError};
+use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
 pub use self::composite::JobModels;
@@ -131,9 +131,6 @@ pub fn find_pinned(
     }
     if let Some(model) = dlc_import::resolve(name, &request)? {
         return import::publish_imported(client, model, name);
-    }
-    if let Err(error @ NameError::RetiredModel) = ModelName::resolve(name) {
-        return Err(error.into());
     }
     Err(Refusal::UnknownModel { model: name.into(), known: available(client)? }.into())
 }

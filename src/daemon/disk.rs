@@ -43,4 +43,3 @@ pub use self::journal::Journal;
 mod layout_test;
 #[cfg(test)]
 pub(crate) mod tests;
-mod upgrade;

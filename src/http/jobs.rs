@@ -19,7 +19,7 @@ use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::address::normalize_root;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
-use dlc_protocol::types::{Digest, JobId, ModelName, NameError};
+use dlc_protocol::types::{Digest, JobId, ModelName};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -255,7 +255,6 @@ fn normalize_out(out: &str) -> Result<String, JobsError> {
 fn check_model_name(name: &str) -> Result<(), HttpError> {
     match ModelName::resolve(name) {
         Ok(_) if !registry::is_onnx_path(name) => Ok(()),
-        Err(error @ NameError::RetiredModel) => Err(ClientError::from(error).into()),
         _ => Err(JobsError::NotAModelName(name.into()).into()),
     }
 }

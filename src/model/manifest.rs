@@ -8,7 +8,6 @@
 mod detector;
 mod error;
 mod outputs;
-mod v1;
 
 use std::path::Path;
 
@@ -245,10 +244,6 @@ impl Manifest {
         };
         if version != MANIFEST_VERSION {
             return Err(ManifestError::UnknownVersion { path: path.into(), version });
-        }
-        // The built-in model `siglip` of release 0.1 no longer exists.
-        if v1::needs_siglip(text) {
-            return Err(ManifestError::Retired { path: path.into() });
         }
         let manifest = parsed.map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);

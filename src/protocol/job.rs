@@ -7,7 +7,6 @@ use std::num::NonZero;
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::stored::since;
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
 use crate::source::kept::KeptColumn;
@@ -43,12 +42,11 @@ pub struct JobSpec {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The maximum number of inputs, counted in the order of the files and of the records in each.
     pub limit: Option<NonZero<u64>>,
-    /// Whether the job was submitted to release 0.2. A node refuses a data directory that still
-    /// has the results of such a job.
-    pub is_from_v2: bool,
-    /// What the job's parts record about its first model. It is `None` for a job of release 0.3,
-    /// and if the client could not read the model's manifest.
-    #[serde(deserialize_with = "since::<4, _, _>")]
+    /// Has no meaning. A field is stored at its position, so this field keeps the place of one that
+    /// no longer exists.
+    pub reserved: bool,
+    /// What the job's parts record about its first model. It is `None` if the client could not read
+    /// the model's manifest.
     pub model_record: Option<Box<ModelRecord>>,
 }
 
@@ -215,7 +213,7 @@ impl JobSpec {
             weight: 1,
             idempotency_key: None,
             limit: None,
-            is_from_v2: false,
+            reserved: false,
             model_record: None,
         }
     }

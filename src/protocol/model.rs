@@ -11,7 +11,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use self::precision::Precision;
-use crate::encoding::stored::since;
 use crate::sdfs::LocatedBlob;
 use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
 
@@ -23,7 +22,6 @@ pub struct ModelKey {
     /// The digest of the model's manifest and weights. See [`Model::digest_of`].
     pub digest: Digest,
     /// The precision at which the model runs.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub precision: Precision,
 }
 

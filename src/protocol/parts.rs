@@ -36,7 +36,6 @@ pub use self::inspection::{
 pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
 pub(crate) use self::signatures::without_signature;
 use crate::encode;
-use crate::encoding::stored::since;
 use crate::model::ModelIdentity;
 use crate::source::kept::KeptColumn;
 use crate::source::omissions::Tally;
@@ -63,7 +62,6 @@ pub struct PartsSpec {
     /// What may differ from the earlier runs.
     pub allowed_changes: Vec<TableChange>,
     /// What the client has seen at the destination, if anything.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub landmark: Option<Landmark>,
 }
 
@@ -164,7 +162,7 @@ pub struct PartsSummary {
     /// What the run has changed, if it has completed.
     #[serde(default)]
     pub run: Option<Box<RunSummary>>,
-    /// The size of all parts together. It is 0 for a job of release 0.2.
+    /// The size of all parts together.
     #[serde(default)]
     pub bytes: u64,
 }
@@ -249,7 +247,7 @@ impl PartFile {
                 versions.extend(encode(&(position, version)));
             }
         }
-        // The versions come last, so that the fingerprints of release 0.3 stay valid.
+        // Ended jobs have stored this digest, so its encoding must not change.
         Digest::of(&[encode(&originals), versions].concat())
     }
 }

@@ -20,7 +20,6 @@ use self::held::{HoldOrder, PartOrder, PartReport};
 use self::input_set::InputSet;
 use self::leases::{Input, InputRef, LeaseReport, LeaseUpdate};
 use self::splits::{LoggedSplit, ReadOrder, ReadReply};
-use crate::encoding::stored::since;
 use crate::job::{Decoding, JobSpec, OutputSpec};
 use crate::metrics::stages::StageTimes;
 use crate::model::precision::ArithmeticChoice;
@@ -72,7 +71,6 @@ pub struct FinishedTask {
     /// The rows that stay on the node.
     pub held: HeldByTask,
     /// The arithmetic that the node has chosen for the job, if that choice has changed.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub choice: Option<ArithmeticChoice>,
 }
 

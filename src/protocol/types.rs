@@ -52,12 +52,6 @@ pub enum NameError {
     /// The name is reserved for a built-in model.
     #[error("{0:?} is the name of a built-in model: choose another one")]
     BuiltinModel(String),
-    /// The built-in `siglip` of release 0.1 was asked for.
-    #[error(
-        "the built-in model siglip was removed in 0.2. Name the original instead: dlc infer \
-         google/siglip-base-patch16-224 DIR --labels \"rose, tulip\" --out rows.csv"
-    )]
-    RetiredModel,
     /// The name ends in `.onnx`, so commands would treat it as a path.
     #[error("{0:?} looks like the name of a file: leave out .onnx")]
     ModelLikeFile(String),

@@ -377,7 +377,7 @@ mod tests {
         assert!(!accepts(with_truths((1 << 20) + 1)));
 
         let with_columns = |count| {
-            let column = KeptColumn { name: "c".repeat(100), kind: KeptType::Text, extent: None };
+            let column = KeptColumn { kind: KeptType::Text, ..KeptColumn::new(&"c".repeat(100)) };
             let columns = SourceColumns { input: None, kept: vec![column; count] };
             PartIndex { columns, ..PartIndex::default() }
         };

@@ -1,4 +1,4 @@
-//! `train NAME DATASET` and `infer --report` on a private node, and the hints for what 0.2 removed.
+//! `train NAME DATASET` and `infer --report` on a private node.
 
 use std::fs;
 use std::io::Cursor;
@@ -128,7 +128,7 @@ fn a_probe_sees_the_whole_images_of_shards_and_reports_their_label_errors() {
         assert!(report.contains(&format!("<img alt=\"data/{split}-0.tar/wrong.png\"")), "{split}");
     }
 
-    // A saved probe keeps its preprocessing, as do the cropping probes of release 0.3.
+    // A saved probe keeps its preprocessing.
     let cropped = train("cropped shards/data/train-*.tar --keep-crop");
     assert!(cropped["accuracy"].as_f64().unwrap() < 0.6, "{cropped}");
     fs::write(home.join("left.png"), wide_image("left", 170)).unwrap();
@@ -170,24 +170,4 @@ fn a_table_of_results_is_no_dataset_but_a_list_is() {
     fs::write(home.join("list.csv"), list).unwrap();
     let trained = run(home, "train listed list.csv --model columns.onnx", 0);
     assert!(trained.contains("100.00 % (10 of 10 images)"), "{trained}");
-}
-
-#[test]
-fn what_was_removed_names_its_replacement() {
-    let home = tempfile::tempdir().unwrap();
-    let home = home.path();
-    write_class(&home.join("photos"), 0, 1);
-    let saved = home.join(".local/share/dlc/models");
-    fs::create_dir_all(&saved).unwrap();
-    fs::write(saved.join("pets.toml"), "name = \"pets\"\nbackbone = \"siglip\"\n").unwrap();
-    for (line, status, advice) in [
-        ("classify --sort-into sorted photos", 2, "dlc infer MODEL DIR"),
-        ("infer lenet photos --out - --sort-into sorted", 2, "sort_photographs.py"),
-        ("--node private find dog photos", 2, "search_table.py"),
-        ("infer siglip photos --out -", 1, "dlc infer google/siglip-base-patch16-224"),
-        ("infer pets photos --out -", 1, "train it again"),
-    ] {
-        let error = run(home, line, status);
-        assert!(error.contains(advice), "{line}: {error}");
-    }
 }

@@ -277,8 +277,6 @@ def test_upgrade(page, introducer):
     page.skip("sudo systemctl")
     page.skip("tar xzf")
     page.run()
-    # This loop is for nodes of release 0.3, and runs thousands of commands.
-    page.skip("absent=")
     page.replacements["results 7"] = "results 0"
     page.run()
     assert len(pandas.read_parquet("backup/7.parquet")) == 40

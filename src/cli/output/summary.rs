@@ -70,8 +70,7 @@ pub(crate) fn of_parts(
     let comma = if counts.len() > 1 { "," } else { "" };
     let pace = Pace { images: computed, seconds };
     let mut text = format!("{out} has {rows}: {}{comma} {pace}", counts.join(", "));
-    // A job of release 0.2 has recorded no size.
-    if let Some(table) = progress.table.as_ref().filter(|table| table.bytes > 0) {
+    if let Some(table) = &progress.table {
         text += &format!(", {}", format_bytes(table.bytes));
     }
     text

@@ -5,14 +5,10 @@ use std::path::Path;
 use clap::error::{ContextKind, ErrorKind};
 
 use crate::output::table_output::is_table_path;
-use crate::syntax::retired;
 
 /// Returns advice to print instead of clap's `error`, if the command line `words` has a known
 /// mistake.
 pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
-    if let Some(advice) = retired::explain(error) {
-        return Some(advice.into());
-    }
     let argument = error.get(ContextKind::InvalidArg)?.to_string();
     match error.kind() {
         ErrorKind::UnknownArgument if argument.starts_with('-') => {

@@ -11,6 +11,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use dlc_protocol::encoding::stored;
+use dlc_protocol::raft::Payload;
 use dlc_protocol::types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
 use dlc_util::file_lock::FileLock;
 use dlc_util::links;
@@ -23,12 +25,9 @@ use crate::config::NameSource;
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
 /// Content of the `format` file, which versions the layout.
-const FORMAT: &str = "dlc data directory, format 21\n";
-/// The `format` file of release 0.3, whose directories this release opens.
-const PREVIOUS_FORMAT: &str = "dlc data directory, format 20\n";
-/// The `format` files of the releases 0.1 and 0.2, whose directories this release refuses.
-const OUTDATED_FORMATS: [&str; 2] =
-    ["dlc data directory, format 18\n", "dlc data directory, format 19\n"];
+const FORMAT: &str = "dlc data directory, format 22\n";
+/// The `format` file of the previous release, whose directories this release opens.
+const PREVIOUS_FORMAT: &str = "dlc data directory, format 21\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
@@ -356,13 +355,32 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
 fn check_format(path: &Path, format: &str) -> Result<(), DiskError> {
     match format {
         FORMAT => Ok(()),
-        PREVIOUS_FORMAT => super::upgrade::check(path),
-        _ if OUTDATED_FORMATS.contains(&format) => Err(DiskError::Outdated(path.into())),
+        PREVIOUS_FORMAT => check_log_versions(path),
+        // Numbers of the same length sort as their texts do.
+        _ if format.len() == FORMAT.len() && format < PREVIOUS_FORMAT => {
+            Err(DiskError::Outdated(path.into()))
+        }
         _ => {
             let found = format.trim_end().chars().take(80).collect();
             Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() })
         }
     }
+}
+
+/// Fails if the log in `path` has a value from before the previous release, which has left such
+/// values as they were. The node would otherwise claim the directory, and then fail to replay it.
+fn check_log_versions(path: &Path) -> Result<(), DiskError> {
+    let log = super::journal::read(path)?;
+    let mut values = Vec::from_iter(log.snapshot.iter().map(|snapshot| &snapshot.state[..]));
+    for entry in &log.entries {
+        if let Payload::Command(bytes) = &entry.payload {
+            values.push(bytes);
+        }
+    }
+    if values.into_iter().any(stored::is_outdated) {
+        return Err(DiskError::Outdated(path.into()));
+    }
+    Ok(())
 }
 
 fn parse_identity(text: &str) -> Result<Identity, IdentityError> {

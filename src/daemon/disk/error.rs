@@ -81,36 +81,15 @@ pub enum DiskError {
         /// The format that this version supports.
         expected: &'static str,
     },
-    /// Release 0.2 or 0.1 has written the data directory. It was not modified.
+    /// The data directory, or a part of its log, is older than the previous release. It was not
+    /// modified.
     #[error(
-        "{0} was written by release 0.2 of dlc or earlier, and this release opens only the data of \
-         0.3 and later. Nothing was changed: upgrade through each release up to 0.3, as \
-         bin/docs/how-to/upgrade.md describes. To start with an empty node instead, use another \
+        "{0} has data of release 0.3 of dlc or earlier, and this release opens only the data of \
+         0.4 and later. Nothing was changed: start the release that has last used the directory, \
+         and download the files and results that you need. Then start this release with another \
          --data-dir"
     )]
     Outdated(PathBuf),
-    /// Release 0.3 has used the data directory, but its log still has entries of release 0.2. It
-    /// was not modified.
-    #[error(
-        "the log in {0} still has entries of release 0.2, which this release no longer reads. \
-         Nothing was changed: start release 0.3 again, and let it compact its log, as \
-         bin/docs/how-to/upgrade.md describes under \"Upgrade from 0.2\". If other nodes run this \
-         release already, start this node with an empty --data-dir, and they will copy the files \
-         to it"
-    )]
-    OutdatedLog(PathBuf),
-    /// The cluster still stores results of release 0.2. The data directory was not modified.
-    #[error(
-        "{path} still has the results of jobs of release 0.2, which this release no longer reads \
-         (jobs: {jobs}). Nothing was changed: start release 0.3 again, save the rows that you need \
-         with `results JOB FILE`, and run `delete JOB.csv` for each of these jobs"
-    )]
-    OutdatedResults {
-        /// The data directory.
-        path: PathBuf,
-        /// The ids of the jobs, separated by commas.
-        jobs: String,
-    },
     /// The data directory has joined a cluster under another name.
     #[error(
         "{path}: this data directory belongs to node {owner}, not {requested}: use another \

@@ -74,9 +74,7 @@ impl Entry {
     /// Returns whether the entry's files still have their recorded digest. This reads all of them,
     /// because corrupt weights would silently give wrong rows.
     fn is_unchanged(&self) -> bool {
-        // Accept an entry of release 0.2, which has no digest, to avoid rebuilding its Python
-        // environment.
-        let Ok(recorded) = fs::read_to_string(self.0.join(DIGEST)) else { return true };
+        let Ok(recorded) = fs::read_to_string(self.0.join(DIGEST)) else { return false };
         let inventory = fs::read(self.0.join(INVENTORY)).unwrap_or_default();
         let files: Vec<_> = serde_json::from_slice(&inventory).unwrap_or_default();
         self.hash(&files).is_ok_and(|digest| digest == recorded)

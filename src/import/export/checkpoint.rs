@@ -412,8 +412,7 @@ pub(super) fn is_downloaded(repository: Repository) -> bool {
 }
 
 fn download_entry(repository: Repository) -> Result<Entry, ExportError> {
-    // The word "verified" in the key bypasses the entries of release 0.1, which did not check the
-    // digests of downloads.
+    // The key is that of existing caches, which an offline machine could not fill again.
     Entry::new("checkpoints", repository.name(), &[&repository.to_string(), "verified"])
 }
 

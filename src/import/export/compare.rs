@@ -45,12 +45,8 @@ pub(super) fn pixels(levels: f64) -> Result<f64, Mismatch> {
 
 /// Returns the L2 distance between two outputs, relative to the norm of `expected`.
 pub(super) fn output(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
-    // The exporter subsamples a large output, but release 0.1 stored all values.
-    let step = if actual.len() == expected.len() {
-        1
-    } else {
-        actual.len().div_ceil(STORED_VALUES_MAX).max(1)
-    };
+    // The exporter subsamples a large output.
+    let step = actual.len().div_ceil(STORED_VALUES_MAX).max(1);
     let actual = Vec::from_iter(actual.iter().step_by(step).copied());
     compare::output(name, &actual, expected, OUTPUT_ERROR_MAX)
 }

@@ -43,8 +43,8 @@ pub(super) struct Description {
     std: Vec<f32>,
     /// The preprocessing in words.
     summary: String,
-    /// The part of the summary that the user sees at the model's first use. Absent in descriptions
-    /// of release 0.2.
+    /// The part of the summary that the user sees at the model's first use. `None` stands for the
+    /// whole summary.
     brief: Option<String>,
     /// Whether the preprocessing was read from a checkpoint's settings, instead of being measured.
     #[serde(skip)]
@@ -61,8 +61,7 @@ pub(super) struct Description {
     model_type: Option<String>,
     #[serde(default)]
     pub(super) labels: Vec<String>,
-    /// The outputs, with their observed shapes. A missing activation is inferred later. The field
-    /// `role` is set only in files that earlier releases have written.
+    /// The outputs, with their observed shapes. A missing activation or role is inferred later.
     pub(super) outputs: Vec<Output>,
     #[serde(default)]
     detector: DetectorSettings,
@@ -276,8 +275,7 @@ impl Description {
     fn assign_roles(&self, manifest: &mut Manifest, evidence: &Evidence) -> Result<(), TaskError> {
         let Manifest { task, outputs, .. } = manifest;
         let named = self.output.as_deref();
-        // Keep any roles that an earlier release has saved, so that the model's results do not
-        // change.
+        // Keep any roles that were saved with the model, because they enter its identity.
         if outputs.iter().all(|output| output.role.is_none()) {
             let is_regression = *task == OutputKind::Raw && !self.labels.is_empty();
             let regression_output = named.filter(|_| is_regression);

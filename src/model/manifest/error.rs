@@ -21,15 +21,6 @@ pub enum ManifestError {
         /// The operating system's error.
         cause: io::Error,
     },
-    /// The model needs the built-in `siglip` of release 0.1, which has been removed.
-    #[error(
-        "{path}: this model needs the built-in siglip, which was removed in 0.2: train it again \
-         with `train NAME FOLDER --model google/siglip-base-patch16-224`"
-    )]
-    Retired {
-        /// The manifest's path.
-        path: String,
-    },
     /// The file is too large.
     #[error(
         "{}: the file has {length} bytes, but the limit is {limit}: correct the manifest",

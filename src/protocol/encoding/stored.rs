@@ -14,9 +14,9 @@ use crate::types::Digest;
 
 /// The version of the binary layout that this program writes. All kinds of stored values have this
 /// one version, because they have Rust types in common.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 /// The layout of the previous release, and the oldest layout in which a [`Stored`] value is read.
-const PREVIOUS_VERSION: u8 = 3;
+const PREVIOUS_VERSION: u8 = 4;
 
 thread_local! {
     /// The version that [`in_version`] is decoding. Serde has no parameter to pass it down.
@@ -54,6 +54,11 @@ where
     D: Deserializer<'de>,
 {
     if DECODED_VERSION.get() < ADDED { Ok(T::default()) } else { T::deserialize(deserializer) }
+}
+
+/// Returns whether `bytes` are a [`Stored`] value from before the previous release.
+pub fn is_outdated(bytes: &[u8]) -> bool {
+    matches!(bytes, [_, _, _, 1..PREVIOUS_VERSION, ..])
 }
 
 /// Identifies a kind of stored value.
@@ -141,7 +146,7 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Counts {
-        #[serde(deserialize_with = "since::<4, _, _>")]
+        #[serde(deserialize_with = "since::<5, _, _>")]
         new: u8,
         old: u8,
     }
@@ -152,30 +157,30 @@ mod tests {
 
     #[test]
     fn an_older_value_has_the_default_of_a_new_field() {
-        assert_eq!(Counts::from_stored(b"cnt\x03\x07").unwrap(), Counts { new: 0, old: 7 });
+        assert_eq!(Counts::from_stored(b"cnt\x04\x07").unwrap(), Counts { new: 0, old: 7 });
         let counts = Counts { new: 3, old: 7 };
         assert_eq!(decode_large::<Counts>(&encode(&counts)).unwrap(), counts);
         assert_eq!(Counts::from_stored(&counts.to_stored()).unwrap(), counts);
     }
 
     #[test]
-    fn a_value_of_release_0_2_is_refused_with_advice() {
-        let error = Counts::from_stored(b"cnt\x02\x07").unwrap_err().to_string();
-        assert!(error.contains("count of release 0.2"), "{error}");
+    fn a_value_from_before_the_previous_release_is_refused_with_advice() {
+        let error = Counts::from_stored(b"cnt\x03\x07").unwrap_err().to_string();
+        assert!(error.contains("count of release 0.3"), "{error}");
     }
 
     #[test]
     fn a_value_matches_the_digest_that_the_previous_release_has_logged() {
         let counts = Counts { new: 3, old: 7 };
-        assert!(counts.has_digest(Digest::of(b"cnt\x03\x03\x07")));
+        assert!(counts.has_digest(Digest::of(b"cnt\x04\x03\x07")));
         assert!(counts.has_digest(Digest::of(&counts.to_stored())));
-        assert!(!counts.has_digest(Digest::of(b"cnt\x03\x03\x08")));
+        assert!(!counts.has_digest(Digest::of(b"cnt\x04\x03\x08")));
     }
 
     #[test]
     fn a_newer_value_is_refused_with_both_versions() {
         let error = Counts::from_stored(b"cnt\x09\x07").unwrap_err().to_string();
-        assert!(error.contains("count of version 9, but this program reads version 4"), "{error}");
+        assert!(error.contains("count of version 9, but this program reads version 5"), "{error}");
     }
 
     #[test]
@@ -183,6 +188,6 @@ mod tests {
         for bytes in [&b""[..], b"cnt", b"abc\x01\x07"] {
             assert!(matches!(Counts::from_stored(bytes), Err(FormatError::OtherContent(_))));
         }
-        assert!(matches!(Counts::from_stored(b"cnt\x03"), Err(FormatError::Damaged(_))));
+        assert!(matches!(Counts::from_stored(b"cnt\x04"), Err(FormatError::Damaged(_))));
     }
 }

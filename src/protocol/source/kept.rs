@@ -14,7 +14,7 @@ mod promotion;
 mod tests;
 mod types;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use self::promotion::Extent;
 pub use self::types::{KeptField, KeptType, Representation, Slots, TimeUnit};
@@ -33,9 +33,19 @@ pub struct KeptColumn {
     pub name: String,
     /// The type that holds all values seen so far.
     pub kind: KeptType,
-    /// Upper bounds on the column's integers, times and list lengths. It is `None` in a table that
-    /// release 0.1 has begun and release 0.2 has continued.
-    pub extent: Option<Extent>,
+    /// Upper bounds on the column's integers, times and list lengths.
+    #[serde(serialize_with = "serialize_extent", deserialize_with = "deserialize_extent")]
+    pub extent: Extent,
+}
+
+/// The stored layout has an `Option` in the place of an extent.
+fn serialize_extent<S: Serializer>(extent: &Extent, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_some(extent)
+}
+
+/// Without an extent, any integer may occur, so that no wider type rounds a value.
+fn deserialize_extent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Extent, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or(Extent::of_integer(u64::MAX.into())))
 }
 
 /// Why a file's values do not fit the type of a kept column. The message is printed after the
@@ -67,18 +77,12 @@ pub enum TypeConflict {
 impl KeptColumn {
     /// Creates a column that has no values yet.
     pub fn new(name: &str) -> KeptColumn {
-        KeptColumn { name: name.into(), kind: KeptType::Null, extent: Some(Extent::default()) }
-    }
-
-    /// Returns whether this is a text column of release 0.1. Such a column stays plain text, and
-    /// also takes numbers and booleans, because 0.1 gave this type to a column of nulls.
-    pub fn is_legacy_text(&self) -> bool {
-        self.extent.is_none() && self.kind == KeptType::Text
+        KeptColumn { name: name.into(), kind: KeptType::Null, extent: Extent::default() }
     }
 
     /// Returns an upper bound of the [`Slots`] that one value of the column takes.
     pub fn slots_max(&self) -> usize {
-        self.kind.slots().with_elements(self.extent.unwrap_or_default().elements_bound())
+        self.kind.slots().with_elements(self.extent.elements_bound())
     }
 
     /// Returns a column that also holds the values of `found`.
@@ -87,17 +91,12 @@ impl KeptColumn {
     /// No type represents the values of both columns exactly, or the type or a value would be too
     /// large.
     pub fn widen(&self, found: &KeptColumn) -> Result<KeptColumn, TypeConflict> {
-        let extent = self.extent.zip(found.extent).map(|(known, found)| known.merge(found));
-        let known_extent = self.extent.unwrap_or(self.kind.legacy_extent());
-        let found_extent = found.extent.unwrap_or(found.kind.legacy_extent());
-        let assumed_extent = known_extent.merge(found_extent);
-        let kind = self.kind.promote(&found.kind, assumed_extent);
+        let extent = self.extent.merge(found.extent);
+        let kind = self.kind.promote(&found.kind, extent);
         let describe = |kind: &KeptType| kind.to_string().chars().take(TYPE_CHARS_MAX).collect();
         let name = self.name.clone();
         match kind.filter(|kind| *kind == self.kind || kind.is_within_limits()) {
-            Some(kind) if is_too_large(&kind, assumed_extent) => {
-                Err(TypeConflict::TooLarge(name.into()))
-            }
+            Some(kind) if is_too_large(&kind, extent) => Err(TypeConflict::TooLarge(name.into())),
             Some(kind) => Ok(KeptColumn { name, kind, extent }),
             None => Err(TypeConflict::Incompatible {
                 name: name.into(),

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::stored::{Stored, StoredFormat, since};
+use crate::encoding::stored::{Stored, StoredFormat};
 use crate::failpoints;
 use crate::failpoints::Failpoint;
 use crate::outcome::{Outcome, RowBytes};
@@ -205,11 +205,9 @@ pub struct Cursor {
     /// looked up.
     pub needs_lookup: bool,
     /// Roughly how many of the `shard_bytes` lie before the position.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub read_bytes: u64,
     /// Whether the shard's rows will replace the rows of another revision, so that its checksum
     /// must be verified before its first input is listed.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub needs_verification: bool,
 }
 
@@ -416,10 +414,8 @@ pub struct Findings {
     pub kept: Vec<KeptColumn>,
     /// For a page of the root, the estimated size of the shards after the page that the job must
     /// read. `None` while the node has not counted them all.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub unlisted_bytes: Option<u64>,
     /// Whether the page has only the error row of a shard of which nothing could be read.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub is_unreadable: bool,
 }
 

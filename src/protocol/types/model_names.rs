@@ -16,10 +16,7 @@ use super::NameError;
 const ALIASES: [(&str, &str); 1] = [("resnet", "resnet50")];
 
 /// The built-in models. Their names are reserved.
-const BUILTIN: [&str; 4] = ["lenet", "resnet50", "imagenet", RETIRED];
-
-/// A built-in model of release 0.1. Whoever asks for it is told what has replaced it.
-const RETIRED: &str = "siglip";
+const BUILTIN: [&str; 3] = ["lenet", "resnet50", "imagenet"];
 
 /// The name of a model: 1 to 63 of the characters `A-Z a-z 0-9 . _ -`, not starting with a dot or a
 /// dash, and not an alias.
@@ -51,11 +48,8 @@ impl ModelName {
     /// Validates the name of an existing model, and resolves aliases.
     ///
     /// # Errors
-    /// `name` is malformed, or names a built-in model that was removed.
+    /// `name` is malformed.
     pub fn resolve(name: &str) -> Result<ModelName, NameError> {
-        if name == RETIRED {
-            return Err(NameError::RetiredModel);
-        }
         let alias = ALIASES.into_iter().find(|(alias, _)| *alias == name);
         ModelName::new(alias.map_or(name, |(_, model)| model))
     }

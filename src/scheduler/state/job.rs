@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::client::{JobStats, JobStatus};
-use dlc_protocol::encoding::stored::since;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::metrics::stages::JobStages;
@@ -107,10 +106,8 @@ pub struct Job {
     pub held: BTreeMap<NodeId, HeldRows>,
     /// The cluster's uptime when this job or another job last began or resumed. The window of
     /// [`Job::recent_rate`] begins no earlier.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     rate_window_start: Duration,
     /// The arithmetic of each node.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub choices: ArithmeticChoices,
 }
 

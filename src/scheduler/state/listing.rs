@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::encoding::stored::since;
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
 use dlc_protocol::source::kept;
@@ -37,7 +36,6 @@ pub struct Listing {
     pub page_count: u64,
     /// The serials of the earlier rows that the inputs of this listing have claimed.
     pub claimed: RangeSet<u64>,
-    #[serde(deserialize_with = "since::<4, _, _>")]
     estimate: InputEstimate,
 }
 

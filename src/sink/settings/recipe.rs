@@ -64,7 +64,7 @@ impl Recipe {
             batch_size: _,
             weight: _,
             idempotency_key: _,
-            is_from_v2: _,
+            reserved: _,
             model_record: _,
         } = spec;
         let PartsSpec {

@@ -106,20 +106,8 @@ fn reject_large_values(
 
 /// Describes the column `known` as it occurs in `samples`, with its type `kind` and the size of its
 /// values. `position` is its index among the kept columns.
-fn describe(
-    known: &KeptColumn,
-    mut kind: KeptType,
-    samples: &mut [Sample],
-    position: usize,
-) -> KeptColumn {
-    // A text column in a table of release 0.1 stays text, and also takes numbers and booleans.
-    if known.is_legacy_text() && kind.is_printable() {
-        kind = KeptType::Text;
-        for value in samples.iter_mut().map(|sample| &mut sample.kept[position]) {
-            *value = value.to_text().map_or(Value::Null, Value::Text);
-        }
-    }
+fn describe(known: &KeptColumn, kind: KeptType, samples: &[Sample], position: usize) -> KeptColumn {
     let extents = samples.iter().map(|sample| sample.kept[position].extent());
-    let extent = Some(extents.fold(Extent::default(), Extent::merge));
+    let extent = extents.fold(Extent::default(), Extent::merge);
     KeptColumn { name: known.name.clone(), kind, extent }
 }

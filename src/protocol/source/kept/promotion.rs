@@ -6,7 +6,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::types::{KeptField, KeptType, Representation, TimeUnit};
-use crate::encoding::stored::since;
 
 /// Each width of a float, with the bits of the integers that it holds exactly.
 const FLOAT_BITS: [(u8, u8); 3] = [(16, 11), (32, 24), (64, 53)];
@@ -23,7 +22,6 @@ pub struct Extent {
     time_bits: u8,
     /// The bit length of the largest element count of any value. A value's count is the total over
     /// all its nested lists.
-    #[serde(deserialize_with = "since::<3, _, _>")]
     element_bits: u8,
 }
 
@@ -79,12 +77,6 @@ impl KeptType {
         promote_containers(self, other, extent)
             .or_else(|| promote_scalars(self, other, extent))
             .or_else(|| promote_scalars(other, self, extent))
-    }
-
-    /// Returns the extent to assume for a column of this type that has no recorded extent, as in a
-    /// table of release 0.1. Integers are assumed to use the type's full range.
-    pub(super) fn legacy_extent(&self) -> Extent {
-        Extent { integer_bits: self.integer_bits().unwrap_or(0), ..Extent::default() }
     }
 
     /// Returns the bits of an integer type, without its sign.

@@ -68,8 +68,7 @@ def _build_mnist(directory: Path, downloads: Path) -> None:
 
 
 def _build_flowers(directory: Path, downloads: Path) -> None:
-    # Download into the root of the cache, to reuse an archive that release 0.1 has left there.
-    archive = _FLOWERS.download(downloads.parent)
+    archive = _FLOWERS.download(downloads)
     archive.rename(directory / archive.name)
 
 

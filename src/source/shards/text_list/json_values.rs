@@ -18,7 +18,7 @@ pub(super) fn convert(json: Json, column: &KeptColumn) -> Result<(Value, KeptCol
     let other_type = || LineError::OtherType(column.name.clone());
     let value = to_value(json).ok_or_else(other_type)?;
     let extent = value.extent();
-    let mut found = KeptColumn { extent: Some(extent), ..KeptColumn::new(&column.name) };
+    let mut found = KeptColumn { extent, ..KeptColumn::new(&column.name) };
     Inference { extent, fields: 0 }.include(&value, &mut found.kind).ok_or_else(other_type)?;
     match column.widen(&found) {
         Ok(widened) => Ok((value, widened)),

@@ -7,7 +7,10 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use dlc_protocol::source::listing::ByteRange;
+use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rusty_s3::{Bucket, Credentials, S3Action as _};
@@ -20,7 +23,7 @@ use super::error::S3Error;
 use super::pagination::ListFrom;
 use super::renewal::SessionCache;
 use super::responses::{
-    Action, ObjectPage, Refusal, confirms_copy, error_code, is_identifier, parse_page,
+    Action, ContentRange, ObjectPage, Refusal, confirms_copy, error_code, is_identifier, parse_page,
 };
 use super::speed::SpeedCheck;
 use crate::backoff::Backoff;
@@ -194,10 +197,8 @@ impl Client {
                     request.header("Range", format!("bytes={offset}-{}", offset + length - 1));
             }
             let response = target.check_status(Action::Download, request.call())?;
-            // A server that ignores the range would send other bytes.
-            let is_whole = response.status() != StatusCode::PARTIAL_CONTENT;
-            if is_whole && range.is_some_and(|range| range.offset > 0) {
-                return Err(S3Error::NotS3(target.endpoint()));
+            if range.is_some_and(|range| !has_range(&response, range)) {
+                return Err(S3Error::OtherRange(target.endpoint()));
             }
             let etag =
                 header(&response, "etag").ok_or_else(|| S3Error::NotS3(target.endpoint()))?;
@@ -221,30 +222,37 @@ impl Client {
         })
     }
 
-    /// Writes an object, unless it exists.
+    /// Writes an object, unless it exists. The store refuses content that was damaged on its way.
     pub(crate) fn create(&self, bucket: &str, key: &str, content: &[u8]) -> Result<(), S3Error> {
-        self.put(bucket, key, ("if-none-match", "*"), content)
+        let digest = STANDARD.encode(Md5::digest(content));
+        self.put(bucket, key, &[("if-none-match", "*"), ("content-md5", &digest)], content)
     }
 
     /// Copies an object inside the store.
     pub(crate) fn copy(&self, bucket: &str, from: &str, to: &str) -> Result<(), S3Error> {
         let source = format!("/{bucket}/{}", utf8_percent_encode(from, ESCAPED_IN_KEY));
-        self.put(bucket, to, (COPY_SOURCE, &source), &[])
+        self.put(bucket, to, &[(COPY_SOURCE, &source)], &[])
     }
 
-    /// Sends a PUT request with one additional signed header, `name: value`.
+    /// Sends a PUT request with additional signed `headers`.
     fn put(
         &self,
         bucket: &str,
         key: &str,
-        (name, value): (&str, &str),
+        headers: &[(&str, &str)],
         content: &[u8],
     ) -> Result<(), S3Error> {
+        let is_copy = headers.iter().any(|(name, _)| *name == COPY_SOURCE);
         self.with_retries(bucket, |target| {
             let mut action = target.bucket.put_object(target.credentials.as_ref(), key);
-            action.headers_mut().insert(name, value);
+            for &(name, value) in headers {
+                action.headers_mut().insert(name, value);
+            }
             let request = self.agent.put(action.sign(SIGNATURE_TTL).as_str());
-            let request = request.config().proxy(target.proxy.clone()).build().header(name, value);
+            let mut request = request.config().proxy(target.proxy.clone()).build();
+            for &(name, value) in headers {
+                request = request.header(name, value);
+            }
             let mut body = target.check_status(Action::Write, request.send(content))?.into_body();
             let text = body.with_config().limit(ERROR_BYTES_MAX).read_to_string();
             let text = text.map_err(|error| target.unreachable(error))?;
@@ -253,7 +261,7 @@ impl Client {
             if let Some(code) = error_code(&text) {
                 return Err(target.refusal(Action::Write, 500, code, None));
             }
-            if name == COPY_SOURCE && !confirms_copy(&text) {
+            if is_copy && !confirms_copy(&text) {
                 return Err(target.refusal(Action::Write, 500, "UnconfirmedCopy".into(), None));
             }
             Ok(())
@@ -348,6 +356,21 @@ impl Target<'_> {
         let advice = Refusal { action, is_signed, status, code: &code, region }.advice();
         S3Error::Status { endpoint: self.endpoint(), status, code, advice }
     }
+}
+
+/// Returns whether the body of `response` begins with the bytes of `range`, as far as the object
+/// has them. The status does not say that: some stores send a range with status 200, and others
+/// ignore the range and send the whole object.
+fn has_range(response: &Response<Body>, range: ByteRange) -> bool {
+    let Some(text) = header(response, "content-range") else {
+        return range.offset == 0 || response.status() == StatusCode::PARTIAL_CONTENT;
+    };
+    let Some(sent) = ContentRange::parse(&text) else { return false };
+    let is_long_enough = sent.end >= range.offset + range.length || Some(sent.end) == sent.size;
+    let length = response.body().content_length();
+    sent.start == range.offset
+        && is_long_enough
+        && length.is_none_or(|length| Some(length) == sent.end.checked_sub(sent.start))
 }
 
 fn header(response: &Response<Body>, name: &str) -> Option<String> {

@@ -69,6 +69,12 @@ pub enum S3Error {
     /// The server at this endpoint reports success, but its response is not a valid S3 response.
     #[error("the server at {0} does not answer like an S3 store: check AWS_ENDPOINT_URL")]
     NotS3(String),
+    /// The store at this endpoint has not sent the requested range of an object.
+    #[error(
+        "the store at {0} answers a request for a range of an object with other bytes: use a \
+         store, and a proxy if any, that supports the header Range"
+    )]
+    OtherRange(String),
 }
 
 impl S3Error {
@@ -78,12 +84,14 @@ impl S3Error {
             S3Error::Unreachable { .. } | S3Error::Proxy { .. } => true,
             S3Error::Role { cause, .. } => cause.is_transient(),
             S3Error::Status { status, code, .. } => {
-                matches!(status, 408 | 429 | 500..) || code == "RequestTimeout"
+                matches!(status, 408 | 429 | 500..)
+                    || matches!(code.as_str(), "RequestTimeout" | "BadDigest")
             }
             S3Error::Certificate { .. }
             | S3Error::Config(_)
             | S3Error::Pagination(_)
-            | S3Error::NotS3(_) => false,
+            | S3Error::NotS3(_)
+            | S3Error::OtherRange(_) => false,
         }
     }
 

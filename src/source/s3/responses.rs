@@ -38,6 +38,25 @@ pub(crate) struct ObjectPage {
     pub(crate) token: Option<String>,
 }
 
+/// The header `Content-Range`, which says which bytes of an object a response has.
+pub(crate) struct ContentRange {
+    pub(crate) start: u64,
+    /// The offset after the last byte.
+    pub(crate) end: u64,
+    /// The size of the whole object, if the store says it.
+    pub(crate) size: Option<u64>,
+}
+
+impl ContentRange {
+    /// Parses `bytes FIRST-LAST/SIZE`.
+    pub(crate) fn parse(text: &str) -> Option<ContentRange> {
+        let (first, rest) = text.strip_prefix("bytes ")?.split_once('-')?;
+        let (last, size) = rest.split_once('/')?;
+        let end = last.parse::<u64>().ok()?.checked_add(1)?;
+        Some(ContentRange { start: first.parse().ok()?, end, size: size.parse().ok() })
+    }
+}
+
 /// Parses untrusted XML. Returns `None` if `text` is malformed, declares entities, or exceeds a
 /// limit.
 pub(crate) fn parse_xml(text: &str) -> Option<Document<'_>> {
@@ -138,6 +157,9 @@ impl Refusal<'_> {
         }
         let advice = match (self.status, self.code) {
             (_, "NoSuchBucket") => "check the bucket's name",
+            (_, "BadDigest") => {
+                "the upload was damaged on its way, so check the network and any proxy"
+            }
             (_, code) if self.action == Action::Download && !CREDENTIAL_CODES.contains(&code) => {
                 self.advice_on_object()
             }

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::source::listing::Access;
+use dlc_protocol::source::listing::{Access, ByteRange};
 use parking_lot::Mutex;
 
 use super::Client;
@@ -26,6 +26,14 @@ struct Server {
 }
 
 fn serve(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> Server {
+    serve_with_headers(String::new(), respond)
+}
+
+/// Each line of `headers` ends with CRLF, and is sent with each response.
+fn serve_with_headers(
+    headers: String,
+    respond: impl Fn(&str) -> (u16, String) + Send + 'static,
+) -> Server {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let requests = Arc::new(Mutex::new(Vec::new()));
@@ -41,7 +49,7 @@ fn serve(respond: impl Fn(&str) -> (u16, String) + Send + 'static) -> Server {
             reader.take(length).read_to_string(&mut request).unwrap();
             let (status, body) = respond(&request);
             requests.lock().push(request);
-            let head = format!("Connection: close\r\nContent-Length: {}", body.len());
+            let head = format!("{headers}Connection: close\r\nContent-Length: {}", body.len());
             write!(&stream, "HTTP/1.1 {status} X\r\n{head}\r\n\r\n{body}").unwrap();
         }
     });
@@ -272,4 +280,43 @@ fn a_download_that_trickles_is_started_again() {
         download.read_to_end(&mut content).map(|_| content)
     });
     assert_eq!(content.unwrap(), [2; LENGTH]);
+}
+
+#[test]
+fn a_range_is_accepted_only_if_the_response_has_its_bytes() {
+    // The object is "0123456789", and each request asks for four bytes.
+    for (offset, status, content_range, body, is_accepted) in [
+        (2, 206, Some("bytes 2-5/10"), "2345", true),
+        (2, 200, Some("bytes 2-5/10"), "2345", true),
+        (2, 200, Some("bytes 2-5/*"), "2345", true),
+        (8, 200, Some("bytes 8-9/10"), "89", true),
+        (0, 200, None, "0123456789", true),
+        (2, 200, None, "0123456789", false),
+        (2, 200, Some("bytes 0-9/10"), "0123456789", false),
+        (2, 200, Some("bytes 2-5/10"), "0123456789", false),
+        (2, 200, Some("bytes 2-3/10"), "23", false),
+        (2, 200, Some("bytes 2-"), "23456789", false),
+        (0, 206, Some("bytes 2-5/10"), "2345", false),
+    ] {
+        let header = content_range.map(|range| format!("Content-Range: {range}\r\n"));
+        let headers = format!("ETag: e\r\n{}", header.unwrap_or_default());
+        let store = serve_with_headers(headers, move |_| (status, body.into()));
+        let range = Some(ByteRange { offset, length: 4 });
+        let result = client(&store, &[]).get("b", "key", range, |_| Ok(()));
+        assert_eq!(result.is_ok(), is_accepted, "{offset} {status} {content_range:?} {body}");
+        if let Err(error) = result {
+            assert_says(error, "supports the header Range");
+        }
+    }
+}
+
+#[test]
+fn an_upload_has_its_digest_and_is_repeated_if_it_arrives_damaged() {
+    let responses = Mutex::new(vec![(200, String::new()), error(400, "BadDigest")]);
+    let store = serve(move |_| responses.lock().pop().unwrap());
+    client(&store, &[]).create("b", "key", b"abc").unwrap();
+    let requests = store.requests.lock();
+    assert_eq!(requests.len(), 2);
+    // This is the digest of "abc" from RFC 1321, in Base64 and in lowercase.
+    assert!(requests[1].contains("content-md5: kafqmdzst7dwlj99kof/cg==\n"), "{}", requests[1]);
 }

@@ -203,14 +203,14 @@ def test_own_pytorch_model(store, flowers, sample):
 
 
 def test_nightly(store, sample):
-    def run_night():
-        command = [EXAMPLES / "nightly.sh", "s3://data/uploads", "s3://data/embeddings/"]
+    def run_night(*options):
+        command = [EXAMPLES / "nightly.sh", "s3://data/uploads", "s3://data/embeddings/", *options]
         return subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
 
     first, *later = sample
     upload_all(store, "data/uploads", {name: sample[name] for name in later})
     upload(store, f"data/uploads/{first}", sample[first].read_bytes()[:100])
-    assert f'"computed":{len(sample)},' in run_night()
+    assert f'"computed":{len(sample)},' in run_night("--prune")
 
     upload_all(store, "data/uploads", {first: sample[first], "new.jpg": sample[first]})
     assert '"computed":2,' in run_night()

@@ -190,7 +190,8 @@ def test_resume(page, flowers):
 
     page.replacements["~/camera"] = "photos/daisy"
     assert "8 computed, 100 unchanged" in page.run()
-    assert "moved 3 rows" in page.run()
+    assert "3 vanished" in page.run()
+    assert len(pandas.read_parquet("embeddings")) == 105
 
     for day in ("monday", "tuesday"):
         Path(f"{day}.csv").write_text(f"id,path\n{day},photos/{flowers['daisy'][0].name}\n")

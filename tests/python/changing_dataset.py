@@ -30,7 +30,6 @@ GROUPS = "012"
 BAD = "bad"
 UNREADABLE = "unreadable"
 ROOT = Path("outer/dataset")
-# With one such group, a dataset can lose more than ten results.
 LARGE_GROUP_RECORDS = 12
 
 
@@ -146,20 +145,40 @@ class Dataset:
         return Row(record.group + self.extension + place, record.tag, image)
 
     def unread_paths(self):
-        """Returns the paths that are damaged, unmounted, or missing from a range."""
+        """Returns the lists and shards that are damaged, or missing from a range."""
+        if not self.extension:
+            return []
         missing = [group for group in GROUPS if ".." in self.glob and not self._exists(group)]
         return [group + self.extension for group in [*self.intact, *missing]]
 
-    def is_below_unread_path(self, file, append):
-        if append and not self.extension:
-            # A directory's inputs may be deleted on purpose, which leaves empty subdirectories.
-            return False
-        # The listing already reports broken links and nulls, so they are not inputs to read.
-        records = [record for group in GROUPS for record in self._group(group)]
-        has_faults = not self.is_list and self.extension != ".tar"
-        if not append and all(has_faults and record.image == UNREADABLE for record in records):
-            return True
+    def is_below_unread_path(self, file):
+        # A row does not record its list.
         return any(self.is_list or file.startswith(path) for path in self.unread_paths())
+
+    def is_below_empty_directory(self, file):
+        return not self.extension and file.partition("/")[0] in self.intact
+
+    def has_broken_link(self):
+        """Returns whether the listing meets a broken link. It does not examine a list's entries."""
+        return not self.extension and any(row.image == UNREADABLE for row in self.inputs())
+
+    def has_only_nulls(self):
+        """Returns whether no record of the Parquet shards has a value, so that none is an input."""
+        records = [record for group in GROUPS for record in self._group(group)]
+        is_parquet = self.has_shards and self.extension == ".parquet"
+        return is_parquet and all(record.image == UNREADABLE for record in records)
+
+    def labels_of_readable_files(self):
+        """Returns the true label of each readable image of a directory."""
+        records = [] if self.extension else self.records
+        labels = {f"{record.group}/{record.name}.png": record.tag for record in records}
+        readable = {row.file for row in self.inputs() if row.image != UNREADABLE}
+        return {file: label for file, label in labels.items() if file in readable}
+
+    def shards(self):
+        """Returns the content of each shard that exists."""
+        groups = [group for group in GROUPS if self.has_shards and self._exists(group)]
+        return {group + self.extension: self._encode_group(group) for group in groups}
 
     def write(self, append):
         """Writes all files anew, and returns the arguments that name them."""
@@ -184,8 +203,7 @@ class Dataset:
             return [str(dataset)]
         for group in GROUPS:
             if self._exists(group):
-                content = self._encode_group(self._group(group), group in self.intact)
-                _write(group + self.extension, content)
+                _write(group + self.extension, self._encode_group(group))
         column = [] if self.extension == ".tar" else ["--column", "image"]
         return [str(dataset), "--keep", "txt", *column]
 
@@ -196,7 +214,9 @@ class Dataset:
         else:
             _write("backup.tar", _tar([Record("0", "backup", "x", 202)], is_damaged=False))
 
-    def _encode_group(self, records, is_damaged):
+    def _encode_group(self, group):
+        records = self._group(group)
+        is_damaged = group in self.intact
         paths = [f"images/{record.name}.png" for record in records]
         tags = [record.tag for record in records]
         if self.extension == ".tar":

@@ -79,13 +79,14 @@ def test_an_undecodable_image_is_read_again_only_when_it_changes(bucket, kind):
 
 
 def test_append_reports_only_the_undecodable_images_that_the_dataset_still_has(bucket):
-    bucket.objects = {"set/a.png": BROKEN, "set/b.png": BROKEN, "set/c.png": png(1)}
-    assert run(bucket, "s3://images/set/", "--append") == (3, 3, 2)
+    bucket.objects = {f"set/{name}.png": BROKEN for name in "abc"}
+    assert run(bucket, "s3://images/set/", "--append") == (3, 3, 3)
     del bucket.objects["set/a.png"]
     # This rewrites the part, which must not make the next run forget what it knows.
     bucket.objects["set/c.png"] = png(2)
     assert run(bucket, "s3://images/set/", "--append") == (3, 1, 1)
     assert run(bucket, "s3://images/set/", "--append") == (3, 0, 1)
+    assert len(read_rows("table")) == 3
 
 
 def test_a_list_of_objects_is_checked_by_listing_or_else_with_head(bucket):
@@ -94,9 +95,9 @@ def test_a_list_of_objects_is_checked_by_listing_or_else_with_head(bucket):
     dense, sparse = keys[5_000:6_500:3], keys[7_000::500]
     assert run(bucket, write_list(dense + sparse)) == (0, 526, 0)
 
-    assert run(bucket, write_list(dense), "--append") == (0, 0, 0)
+    assert run(bucket, write_list(dense)) == (0, 0, 0)
     assert bucket.counts == {"LIST": 2}
     # Both kinds of request must give the same revision, and must notice a change.
     bucket.objects[sparse[0]] = bucket.objects[sparse[-1]] = png(2)
-    assert run(bucket, write_list(sparse), "--append") == (0, 2, 0)
+    assert run(bucket, write_list(sparse)) == (0, 2, 0)
     assert [bucket.counts[kind] for kind in ["LIST", "HEAD", "GET"]] == [2, 22, 2]

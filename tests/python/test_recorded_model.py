@@ -63,19 +63,18 @@ def test_a_copy_of_the_model_has_the_same_identity():
     assert len({record_of(part)["identity"] for part in Path("table").glob("*.parquet")}) == 1
 
 
-def test_rows_keep_their_model_when_they_are_rewritten_removed_or_merged():
+def test_rows_keep_their_model_when_they_are_rewritten_or_merged():
     write_number_model("old/number.onnx")
     write_number_model("new/number.onnx", factor=-1)
     for number in [1, 2, 3]:
         add_image(number, number)
     run(model="old/number.onnx")
 
-    # The writer moves one row to `_removed/`, and copies the result of a file that was touched.
+    # The writer rewrites the first part without the pruned row.
     Path("images/1.png").unlink()
-    add_image(2, 2)
     add_image(4, 4)
-    run("--allow-change", "model", model="new/number.onnx")
-    assert values_by_model("table/_removed") == {"old": {1}}
+    run("--allow-change", "model", "--prune", model="new/number.onnx")
+    assert values_by_model("table") == {"old": {2, 3}, "new": {-4}}
 
     # Each run adds a small part, and a table of one node has at most ten of them.
     for number in range(5, 15):

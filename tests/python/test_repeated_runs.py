@@ -1,25 +1,25 @@
-"""P20: a completed run leaves the table that a first run would write, except that a failure to read
-never replaces a result, and that a table shrinks by more than a tenth only if the user allows it.
-Hypothesis changes a dataset between runs of the real `dlc`.
+"""P20: a run adds and updates rows, never replaces a result because of a failure to read, and
+removes results only with `--prune`. Hypothesis changes a dataset between runs of the real `dlc`.
 
 The cases are a short fixed sample. `make python-test MINUTES=30` draws new ones for that long.
 """
 
 import json
+import re
 import shutil
 import signal
 import subprocess
 import time
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
 import pytest
 from changing_dataset import BAD, GROUPS, KINDS, ROOT, UNREADABLE, Dataset, Record, Row
 from conftest import wait_until
-from hypothesis import stateful
+from hypothesis import note, stateful
 from hypothesis import strategies as st
 from numbered_images import infer_command, read_rows, write_number_model
 from sampling import MINUTES, samples
@@ -48,48 +48,90 @@ changes = st.one_of(
 )
 
 
-def is_too_few(count, baseline):
-    return count < 0.9 * baseline and count < baseline - 10
-
-
-def expect(dataset, before, append):
-    """The reference model of a run. Returns the rows after the run, the number of stale rows, and
-    the removed rows.
-
-    It assumes that the table may shrink, and that `--append` copies no replaced result."""
-    rows, stale, removed = [], 0, []
-    earlier = sorted(before, key=lambda row: row.image == BAD)
-    for new in dataset.inputs():
-        same = [old for old in earlier if old.file == new.file]
-        if append and dataset.is_list:
-            same = [old for old in same if old.tag == new.tag]
-        old = min(same, key=lambda old: (old.image == BAD, old.tag != new.tag), default=None)
-        if old:
-            earlier.remove(old)
-        if new.image == UNREADABLE:
-            new = replace(new, image=old.image if old else BAD)
-            stale += new.image != BAD
-        rows.append(new)
-    for old in earlier:
-        is_stale = old.image != BAD and dataset.is_below_unread_path(old.file, append)
-        stale += is_stale
-        if is_stale or append:
-            rows.append(old)
-        elif old.image != BAD:
-            removed.append(old)
-    return rows, stale, removed
-
-
 def results(rows):
     return Counter(row for row in rows if row.image != BAD)
 
 
+def errors(rows):
+    return Counter(row.file for row in rows if row.image == BAD)
+
+
 def files(rows):
-    return Counter(row.file for row in rows)
+    """Counts the results of each file."""
+    return Counter(row.file for row in rows if row.image != BAD)
 
 
-def versions(rows):
-    return Counter((row.file, row.image) for row in rows if row.image != BAD)
+def shard_of(file):
+    return re.split("[/#]", file)[0]
+
+
+@dataclass
+class Expected:
+    """The rows that a completed run must leave, if it does not prune."""
+
+    # The results and error rows of the inputs as they are now.
+    current: list = field(default_factory=list)
+    stale: list = field(default_factory=list)
+    vanished: list = field(default_factory=list)
+    # The files and shards that `--append` does not compute.
+    changed: set = field(default_factory=set)
+
+    def earlier(self, has_pruned):
+        return self.stale if has_pruned else self.stale + self.vanished
+
+
+def claim_results(inputs, earlier, needs_same_tag):
+    """Returns each input's earlier result or `None`, and removes those results from `earlier`.
+
+    Only a list can have several rows for one file. Its entries get the most similar rows first."""
+    criteria = [["file", "tag", "image"], ["file", "tag"]]
+    if not needs_same_tag:
+        criteria.append(["file"])
+    claimed = [None] * len(inputs)
+    for fields in criteria:
+        for position, new in enumerate(inputs):
+            for old in earlier:
+                is_match = all(getattr(old, name) == getattr(new, name) for name in fields)
+                if is_match and not claimed[position]:
+                    claimed[position] = old
+                    earlier.remove(old)
+                    break
+    return claimed
+
+
+def expect(dataset, before, append, changed_shards):
+    """The reference model of a run, which begins with the rows `before`.
+
+    `changed_shards` are the shards whose results in a table with `--append` come from other bytes.
+    """
+    expected = Expected(changed=set(changed_shards))
+    inputs = [row for row in dataset.inputs() if shard_of(row.file) not in changed_shards]
+    earlier = list(results(before).elements())
+    claimed = claim_results(inputs, earlier, needs_same_tag=append and dataset.is_list)
+    for new, old in zip(inputs, claimed):
+        if old and new.image == UNREADABLE:
+            expected.stale.append(old)
+        elif old and append and new.image != old.image:
+            expected.stale.append(old)
+            expected.changed.add(new.file)
+        elif new.image == UNREADABLE:
+            expected.current.append(Row(new.file, new.tag, BAD))
+        else:
+            expected.current.append(new)
+    for old in earlier:
+        if dataset.is_below_unread_path(old.file) or shard_of(old.file) in changed_shards:
+            expected.stale.append(old)
+        else:
+            expected.vanished.append(old)
+    return expected
+
+
+def forbids_pruning(dataset, expected):
+    """Returns whether the dataset looks as if a part of it were merely out of reach."""
+    if dataset.unread_paths() or dataset.has_broken_link() or dataset.has_only_nulls():
+        return True
+    is_emptied = any(dataset.is_below_empty_directory(row.file) for row in expected.vanished)
+    return is_emptied or not dataset.inputs()
 
 
 class Nights(stateful.RuleBasedStateMachine):
@@ -99,11 +141,13 @@ class Nights(stateful.RuleBasedStateMachine):
         super().__init__()
         self.dataset = Dataset(kind)
         shutil.rmtree(TABLE, ignore_errors=True)
-        # Whether an interrupted run may have left rows that newer ones replace.
-        self.has_duplicates = False
-        self.interrupted_inputs = []
-        # The number of results after the last completed run that the shrink limit did not affect.
-        self.baseline = 0
+        # After an interrupted run: the rows before it, and those that it would have left. The table
+        # may have both rows of an input, and its columns do not tell which of them counts.
+        self.interrupted = []
+        # With `--append`: the content from which the results of each shard were computed.
+        self.computed_shards = {}
+        # The true labels that each file's result may have. The table's columns lack them.
+        self.labels = {}
 
     @stateful.initialize(
         first=st.lists(records, min_size=4, max_size=9),
@@ -115,102 +159,100 @@ class Nights(stateful.RuleBasedStateMachine):
         self.dataset.records = first
         self.dataset.is_nested = is_nested
         self.append = append == 2
-        self.run([("fill", group) for group in large_groups], may_shrink=False)
+        self.run([("fill", group) for group in large_groups], prune=False)
 
-    def rows(self, directory=TABLE):
+    def rows(self):
         rows = []
-        for row in read_rows(directory):
+        for row in read_rows(TABLE):
             # The root of a nested dataset is one level higher.
             file = row["file"].removeprefix(f"{ROOT.name}/")
             rows.append(Row(file, row.get("txt"), row["number"] or BAD))
         return rows
 
-    def start(self, changes, *options):
+    def start(self, changes, prune):
         for method, *arguments in changes:
             getattr(self.dataset, method)(*arguments)
-        command = infer_command(
-            *self.dataset.write(self.append), *["--append"] * self.append, *options
-        )
+        options = ["--append"] * self.append + ["--prune"] * prune
+        command = infer_command(*self.dataset.write(self.append), *options)
         pipe = subprocess.PIPE
         return subprocess.Popen(command, stdout=pipe, stderr=pipe, start_new_session=True)
 
-    @stateful.rule(
-        changes=st.lists(changes, min_size=1, max_size=4),
-        may_shrink=st.sampled_from([False, False, True]),
-    )
-    def run(self, changes, may_shrink):
+    def expect(self, before):
+        changed_shards = set()
+        for shard, content in self.dataset.shards().items():
+            if self.computed_shards.get(shard, content) != content:
+                changed_shards.add(shard)
+        return expect(self.dataset, before, self.append, changed_shards)
+
+    def record_computed_shards(self):
+        if not self.append:
+            return
+        shards = self.dataset.shards()
+        for shard in {shard_of(file) for file in files(self.rows())} & shards.keys():
+            self.computed_shards.setdefault(shard, shards[shard])
+
+    @stateful.rule(changes=st.lists(changes, min_size=1, max_size=4), prune=st.booleans())
+    def run(self, changes, prune):
+        prune = prune and not self.append
         before = self.rows()
-        shutil.rmtree(TABLE / "_removed", ignore_errors=True)
-        process = self.start(changes, *["--allow-change=size"] * may_shrink)
+        process = self.start(changes, prune)
         output, notices = process.communicate(timeout=300)
+        note(f"before: {before}\nafter: {self.rows()}\n{output.decode()}{notices.decode()}")
         self.runs["runs"] += 1
-        self.check_nothing_is_lost(before)
         if not self.dataset.inputs():
-            assert process.returncode in (1, 3), notices
-            self.read_baseline()
-            return
-        rows, stale, removed = expect(self.dataset, before, self.append)
-        actual = self.rows()
-        if self.has_duplicates:
-            # `expect` cannot tell which of two earlier rows counts. The next run checks the rest.
-            self.has_duplicates = False
-            self.interrupted_inputs = []
-            assert self.dataset.is_list or len({row.file for row in actual}) == len(actual)
-            # `expect` also cannot tell whether the interrupted run has completed.
-            baseline = max(self.baseline, results(before).total())
-            may_protect = not may_shrink and is_too_few(results(rows).total(), baseline)
-            assert stale or self.append or may_protect or results(actual) == results(rows), notices
-            self.read_baseline()
-            return
-        is_protected = (
-            bool(removed) and not may_shrink and is_too_few(results(rows).total(), self.baseline)
-        )
-        if is_protected:
-            assert b"--allow-change size" in notices
-            rows, stale, removed = rows + removed, stale + len(removed), []
-        self.baseline = self.baseline if is_protected else results(rows).total()
-        self.check_rows(before, actual, rows)
-        copies = self.rows(TABLE / "_removed")
-        assert results(copies) <= results(before)
-        # With `--append`, `check_nothing_is_lost` has looked for the results that were replaced.
-        assert self.append or files(copies) == files(removed)
+            # The job may fail before it runs if no list or shard shows its columns.
+            assert process.returncode in ([1, 3] if self.dataset.unread_paths() else [1])
+            if process.returncode == 1:
+                self.check_nothing_is_lost(self.interrupted or [before])
+                return
+        assert process.returncode in [0, 3]
         counts = json.loads(output)
-        assert (counts["stale"], counts["removed"]) == (stale, len(copies)), notices
-        self.check_counts(before, actual, counts)
-        is_outage = 0 < stale == results(rows).total() and not is_protected
-        assert process.returncode == (1 if is_outage else 3 if stale or counts["errors"] else 0)
-        self.runs.update(stale=bool(stale), removed=bool(removed), outages=is_outage)
-        self.runs.update(protected=is_protected, replaced=self.append and bool(copies))
+        has_pruned = prune and not counts["prune_refusal"]
+        expected = self.expect(before)
+        self.check_results(before, expected, has_pruned)
+        self.check_error_rows(before, expected)
+        self.check_manifest(counts)
+        if not self.interrupted:
+            self.check_pruning(expected, prune, counts)
+            self.check_counts(expected, has_pruned, counts, process.returncode)
+            self.check_work(before, counts)
+        self.interrupted = []
+        self.record_computed_shards()
+        for file, label in self.dataset.labels_of_readable_files().items():
+            self.labels[file] = {label}
+        for name in ["stale", "vanished", "removed", "changed", "prune_refusal"]:
+            self.runs[name] += bool(counts[name])
 
     @stateful.precondition(lambda self: not self.append)
-    @stateful.rule(group=groups, changes=st.lists(changes, max_size=1))
-    def lose_a_large_group(self, group, changes):
-        """Fills and empties a group, because single changes rarely remove more than ten results."""
-        self.run([("fill", group)], may_shrink=False)
-        self.run([("empty", group), *changes], may_shrink=False)
+    @stateful.rule(group=groups, changes=st.lists(changes, max_size=1), prune=st.booleans())
+    def lose_a_large_group(self, group, changes, prune):
+        """Fills and empties a group, because single changes rarely remove many results."""
+        self.run([("fill", group)], prune=False)
+        self.run([("empty", group), *changes], prune)
+
+    @stateful.precondition(lambda self: not self.append)
+    @stateful.rule(position=positions)
+    def repair_and_prune(self, position):
+        """Damage lasts until it is repaired, so few other runs get to remove anything."""
+        self.run([("repair",), ("delete", position)], prune=True)
 
     @stateful.precondition(lambda self: self.append)
     @stateful.rule(group=groups)
     def reuse_paths_below_another_root(self, group):
-        self.run([("toggle_nesting",), ("reuse_paths", group)], may_shrink=False)
+        self.run([("toggle_nesting",), ("reuse_paths", group)], prune=False)
 
-    def read_baseline(self):
-        """Reads the baseline from the table's manifest, after a run that `expect` cannot
-        predict."""
-        manifest = TABLE / "_manifest.json"
-        if manifest.exists():
-            self.baseline = json.loads(manifest.read_text()).get("baseline_results") or 0
-
-    @stateful.precondition(lambda self: not self.has_duplicates)
+    @stateful.precondition(lambda self: not self.interrupted)
     @stateful.rule(
         changes=st.lists(changes, min_size=1, max_size=4),
+        prune=st.booleans(),
         how=st.sampled_from([signal.SIGKILL, signal.SIGINT]),
         writes=st.integers(1, 10),
     )
-    def interrupt(self, changes, how, writes):
+    def interrupt(self, changes, prune, how, writes):
         """Stops a run once it has begun to write this many files."""
+        prune = prune and not self.append
         before = self.rows()
-        process = self.start(changes)
+        process = self.start(changes, prune)
         old = set(TABLE.glob("_staged-*"))
         while process.poll() is None:
             # A name ends with the writer's count of files, or with the small id of a worker's part.
@@ -221,52 +263,105 @@ class Nights(stateful.RuleBasedStateMachine):
                 break
             time.sleep(0.0002)
         process.communicate(timeout=300)
-        self.has_duplicates = True
-        self.interrupted_inputs = self.dataset.inputs()
-        self.check_nothing_is_lost(before)
+        note(f"before: {before}\nafter the interruption: {self.rows()}")
+        expected = self.expect(before)
+        has_pruned = prune and not forbids_pruning(self.dataset, expected)
+        completed = expected.current + expected.earlier(has_pruned)
+        self.check_nothing_is_lost([before, completed])
+        # A table with `--append` never has two results of one input.
+        if not self.append:
+            self.interrupted = [before, completed]
+        self.record_computed_shards()
+        for file, label in self.dataset.labels_of_readable_files().items():
+            self.labels.setdefault(file, set()).add(label)
 
-    def check_nothing_is_lost(self, before):
-        inputs = self.dataset.inputs()
-        kept = {row.file for row in results(self.rows())}
-        # An interrupted run may have read a bad image, and left its error row beside the result.
-        read = inputs + self.interrupted_inputs
-        kept |= {row.file for row in read if row.image == BAD}
-        for file in {row.file for row in results(before)} - kept:
-            assert file in files(self.rows(TABLE / "_removed")), f"{file} has lost its result"
-            assert file not in files(inputs) and not self.dataset.is_below_unread_path(
-                file, self.append
-            )
-            assert not self.append
+    def check_nothing_is_lost(self, tables):
+        """Checks a run that has not completed, and has left a state between the `tables`."""
+        actual = self.rows()
+        assert files(tables[0]) & files(tables[-1]) <= files(actual)
+        assert results(tables[0]) & results(tables[-1]) <= results(actual) or self.dataset.is_list
+        assert results(tables[0]) <= results(actual) or not self.append
+
+    def check_results(self, before, expected, has_pruned):
+        actual = results(self.rows())
+        assert results(expected.current) <= actual
+        # All other results are earlier rows, unchanged. The occurrences of a list's entry are
+        # interchangeable, so only their number is certain.
+        others = actual - results(expected.current)
+        assert others <= results(before)
+        assert results(before) <= actual or not self.append
+        tables = self.interrupted or [before]
+        bounds = [files(self.expect(table).earlier(has_pruned)) for table in tables]
+        assert bounds[0] & bounds[-1] <= files(others.elements()) <= bounds[0] | bounds[-1]
+
+    def check_error_rows(self, before, expected):
+        actual = self.rows()
+        assert self.dataset.is_list or len({row.file for row in actual}) == len(actual)
+        # After an interruption, an unreadable input has a result or an error row, depending on how
+        # far that run has come.
+        tables = self.interrupted or [before]
+        bounds = [errors(self.expect(table).current) for table in tables]
+        assert bounds[0] & bounds[-1] <= errors(actual)
+        # Only `--append` keeps the error rows of vanished inputs.
+        others = errors(actual) - (bounds[0] | bounds[-1])
         if self.append:
-            everywhere = self.rows() + self.rows(TABLE / "_removed")
-            assert set(versions(before)) <= set(versions(everywhere)), "a result was overwritten"
+            others -= errors(before)
+        assert set(others) <= set(self.dataset.unread_paths())
 
-    def check_rows(self, before, actual, expected):
-        # The occurrences of a list entry are interchangeable, so any of them may get the result.
-        occurrences = files(before) | files(self.dataset.inputs())
-        repeated = {file for file, count in occurrences.items() if count > 1}
-        read = results(row for row in self.dataset.inputs() if row.image != UNREADABLE)
-        assert read <= results(actual)
-        assert files(results(actual).elements()) == files(results(expected).elements())
-        for row in results(actual) - results(expected):
-            assert row.file in repeated and (row.file, row.image) in versions(before)
-        # Each input has a row. Any other error row belongs to a damaged file, or to `--append`.
-        assert files(self.dataset.inputs()) <= files(actual)
-        assert set(files(actual) - files(expected)) <= set(self.dataset.unread_paths())
+    def check_manifest(self, counts):
+        manifest = json.loads((TABLE / "_manifest.json").read_text())
+        assert manifest["complete"] and manifest["append"] == self.append
+        assert manifest["rows"] == len(self.rows())
+        for name in ["rows", "stale", "vanished", "removed"]:
+            assert manifest[name] == counts[name]
+        # Some readers take every Parquet file below a directory.
+        parts = {TABLE / part["name"] for part in manifest["parts"]}
+        assert set(TABLE.rglob("*.parquet")) == parts
+        assert not counts["missing_parts"]
 
-    def check_counts(self, before, actual, counts):
-        assert counts["rows"] == len(actual)
-        if self.append:
+    def check_pruning(self, expected, prune, counts):
+        if not (prune and forbids_pruning(self.dataset, expected)):
+            assert not counts["prune_refusal"]
+        elif expected.vanished:
+            assert counts["prune_refusal"]
+        elif not expected.stale:
+            assert not counts["prune_refusal"], "there was nothing to remove"
+
+    def check_counts(self, expected, has_pruned, counts, status):
+        removed = len(expected.vanished) if has_pruned else 0
+        assert counts["stale"] == len(expected.stale)
+        assert counts["vanished"] == len(expected.vanished) - removed
+        assert counts["removed"] == removed
+        # A damaged shard has changed too, but may be reported as unreadable.
+        named = {name.removeprefix(f"{ROOT.name}/") for name in counts["changed"]}
+        assert named <= expected.changed
+        assert len(counts["changed"]) >= min(
+            10, len(expected.changed - set(self.dataset.unread_paths()))
+        )
+        has_faults = errors(expected.current) or self.dataset.unread_paths()
+        assert status == (3 if has_faults or expected.stale or counts["prune_refusal"] else 0)
+        if not self.append:
+            assert counts["errors"] == errors(self.rows()).total()
+            parts = ["computed", "unchanged", "stale", "vanished"]
+            assert counts["rows"] == sum(counts[name] for name in parts)
+
+    def check_work(self, before, counts):
+        """Checks that the run has computed no input whose result was up to date."""
+        if self.dataset.has_shards:
             return
-        assert counts["errors"] == len(actual) - results(actual).total()
-        has_one_version_each = len(versions(before)) == len(files(results(before)))
-        if not self.dataset.has_shards and has_one_version_each:
-            new = versions(actual) - versions(before)
-            # Only an image that was undecodable before may keep its error row without a task.
-            errors_before = files(row for row in before if row.image == BAD)
-            undecodable = files(row for row in self.dataset.inputs() if row.image == BAD)
-            spared = counts["errors"] + new.total() - counts["computed"]
-            assert 0 <= spared <= (errors_before & undecodable).total()
+        inputs = self.dataset.inputs()
+        new = (results(self.rows()) - results(before)).total()
+        # Only an image that was undecodable before may keep its error row without a task.
+        spared = (errors(before) & errors(inputs)).total()
+        labels = self.dataset.labels_of_readable_files()
+        relabelled = [file for file in labels if self.labels.get(file) != {labels[file]}]
+        # An entry with a new kept value may take the row of another occurrence in a later list.
+        occurrences = files(inputs)
+        repeated = [row for row in inputs if occurrences[row.file] > 1]
+        has_new_entry = bool(results(inputs) - results(before))
+        optional = 0 if self.append else len(relabelled) + len(repeated) * has_new_entry
+        required = new + counts["errors"]
+        assert required - spared <= counts["computed"] <= required + optional
 
 
 def stop(process, how):

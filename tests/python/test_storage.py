@@ -58,28 +58,45 @@ def test_a_reader_gets_an_error_if_a_part_that_it_has_listed_is_rewritten():
     assert sorted(row["number"] for row in read_rows("table")) == [2, 3, 7]
 
 
-def test_a_damaged_part_is_set_aside_and_computed_again():
+def truncate():
+    (part,) = Path("table").glob("part-*")
+    part.write_bytes(part.read_bytes()[:-1])
+    return part
+
+
+def empty():
+    (part,) = Path("table").glob("part-*")
+    part.write_bytes(b"")
+    return part
+
+
+def contents():
+    files = Path("table").iterdir()
+    return {path: path.read_bytes() for path in files if not path.name.startswith("_lease")}
+
+
+@pytest.mark.parametrize("damage", [damage_footer, truncate, empty])
+def test_a_damaged_part_stops_the_run_until_it_is_deleted(damage):
     run()
-    part = damage_footer()
-    computed, stderr = run()
-    assert computed == 3
-    assert "1 damaged part" in stderr
-    assert Path("table/_damaged", part.name).exists()
-    assert pyarrow.dataset.dataset("table").to_table()["error"].null_count == 3
-    assert run()[0] == 0
-
-
-def test_a_damaged_part_with_the_row_of_a_vanished_input_fails_an_appending_run():
-    def contents():
-        files = Path("table").iterdir()
-        return {path: path.read_bytes() for path in files if not path.name.startswith("_lease")}
-
-    run("--append")
-    part = damage_footer()
+    part = damage()
     before = contents()
-    Path("images/1.png").rename("images/4.png")
-    assert part.name in run(status=1)[1]
+    Path("images/4.png").write_bytes(png(4))
+    _, stderr = run(status=1)
+    assert part.name in stderr and "restore" in stderr.lower() and "delete" in stderr.lower()
     assert contents() == before
+    part.unlink()
+    assert run()[0] == 4
+
+
+@pytest.mark.parametrize("options", [[], ["--append"]])
+def test_a_missing_part_is_named_once_and_computed_again(options):
+    run(*options)
+    (part,) = Path("table").glob("part-*")
+    part.unlink()
+    computed, stderr = run()
+    assert computed == 3 and part.name in stderr
+    computed, stderr = run()
+    assert computed == 0 and part.name not in stderr
 
 
 def test_a_throttled_writer_keeps_its_lease_and_the_staged_part(bucket):

@@ -10,7 +10,6 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from conftest import command
 from numbered_images import infer_command, png, read_rows, write_number_model
 
 import dlc
@@ -44,6 +43,17 @@ def run(*arguments, status=0, **settings):
     return ended.stderr if status else json.loads(ended.stdout)
 
 
+def run_with_faults(*arguments):
+    """Runs a job that must complete with status 3, and returns its counts."""
+    ended = subprocess.run(infer_command(*arguments), capture_output=True, text=True)
+    assert ended.returncode == 3, ended.stderr
+    return json.loads(ended.stdout)
+
+
+def infer(inputs, **options):
+    return dlc.infer("model/number.onnx", inputs, task="embedding", out="table", **options)
+
+
 def numbers(table="table"):
     return sorted(row["number"] for row in read_rows(table) if row["number"])
 
@@ -58,8 +68,8 @@ def test_another_dataset_is_refused_appended_or_replaces_the_first():
     run("tuesday", "--append")
     assert numbers() == [1, 2, 3], "both directories have 0.png"
     write_images("moved", 4)
-    assert run("moved")["computed"] == 1
-    assert [numbers(), numbers("table/_removed")] == [[2, 3, 4], [1]]
+    assert run_with_faults("moved")["changed"] == ["0.png"]
+    assert numbers() == [1, 2, 3]
     Path("tuesday").rename("unclear")
     assert "several directories" in run("unclear", "--allow-change", "dataset", status=1)
 
@@ -74,46 +84,95 @@ def test_appending_gives_a_file_one_row_whichever_dataset_names_it():
     assert "first/0.png" in [row["file"] for row in read_rows("table")], "it keeps its first name"
     write_images("all/june/first", 5)
     write_images("all/june2", 6)
-    assert run("all")["removed"] == 2
-    assert [numbers(), numbers("table/_removed")] == [[2, 4, 5, 6], [1, 3]]
-    assert run("list.txt")["computed"] == 0
+    for dataset in ["all", "list.txt"]:
+        counts = run_with_faults(dataset)
+        assert [counts["computed"], counts["stale"], len(counts["changed"])] == [0, 2, 2]
+    assert numbers() == [1, 2, 3, 4]
 
 
 def test_appending_gives_the_members_of_a_shard_one_row_each():
     write_shard("all/june/0.tar", 1, 2)
     assert [run(dataset, "--append")["computed"] for dataset in ["all", "all/june"]] == [2, 0]
     write_shard("all/june/0.tar", 3)
-    run("all/june")
-    assert [numbers(), numbers("table/_removed")] == [[2, 3], [1]]
+    counts = run_with_faults("all/june")
+    assert [counts["computed"], counts["stale"], len(counts["changed"])] == [0, 2, 1]
+    assert numbers() == [1, 2]
+    Path("all/june/0.tar").rename("all/june/1.tar")
+    assert run("all/june")["computed"] == 1
+    assert numbers() == [1, 2, 3]
 
 
-def test_appending_gives_a_file_in_sdfs_one_row_whichever_pattern_names_it(node):
-    write_images("images", 1, 2)
-    command("--node", node, "upload_data", "images", "--name", "stored")
-    for dataset in ["stored/0*.png", "stored", "stored/*.png"]:
-        run(dataset, "--append", node=node, out="tables/t/")
-    assert numbers("tables/t") == [1, 2]
-
-
-@pytest.mark.parametrize(
-    "count, deleted, is_protected",
-    [(20, 10, False), (20, 11, True), (120, 12, False), (120, 13, True)],
-)
-def test_a_table_loses_a_tenth_or_ten_of_its_results_without_permission(
-    count, deleted, is_protected
-):
-    write_images("images", *range(1, count + 1))
+def test_results_of_vanished_inputs_stay_until_a_run_prunes_them():
+    write_images("images", *range(1, 21))
     run("images")
-    for position in range(deleted):
+    for position in range(15):
         Path(f"images/{position}.png").unlink()
-    if not is_protected:
-        assert run("images")["removed"] == deleted
-        return
-    for _ in range(2):
-        assert "--allow-change size" in run("images", status=3)
-        assert len(numbers()) == count
-    assert run("images", "--allow-change", "size")["removed"] == deleted
-    assert run("images")["rows"] == count - deleted
+    assert [run("images")["vanished"], len(numbers())] == [15, 20]
+    counts = run("images", "--prune")
+    assert [counts["vanished"], counts["removed"], numbers()] == [0, 15, [16, 17, 18, 19, 20]]
+    Path("images/15.png").unlink()
+    assert run("images")["vanished"] == 1, "the option applies to one run"
+
+
+def test_pruning_is_refused_where_it_has_no_meaning():
+    write_images("images", 1, 2)
+    assert "--prune" in run("images", "--prune", "--append", status=2)
+    assert "--prune" in run("images", "--prune", out="rows.parquet", status=2)
+    assert "--prune" in run("images", "--allow-change", "size", status=2)
+    run("images", "--append")
+    Path("images/0.png").rename("images/2.png")
+    assert "--append" in run("images", "--prune", status=1)
+    assert sorted(row["file"] for row in read_rows("table")) == ["0.png", "1.png"]
+
+
+@pytest.mark.parametrize("fault", ["empty directory", "broken link", "unreadable directory"])
+def test_a_missing_mount_stops_pruning_but_not_the_run(fault):
+    write_images("images", 1, 2)
+    write_images("images/nas", 3)
+    run("images")
+    Path("images/0.png").unlink()
+    Path("images/new.png").write_bytes(png(4))
+    Path("images/nas").rename("unmounted")
+    if fault == "broken link":
+        Path("images/nas").symlink_to("nowhere")
+    else:
+        Path("images/nas").mkdir(mode=0o755 if fault == "empty directory" else 0)
+    if fault == "unreadable directory" and os.access("images/nas", os.R_OK):
+        pytest.skip("this user can read every directory")
+    counts = run_with_faults("images", "--prune")
+    assert "nas" in counts["prune_refusal"]
+    assert numbers() == [1, 2, 3, 4]
+
+
+def test_an_empty_dataset_fails_and_prunes_nothing():
+    write_images("images", 1)
+    run("images")
+    Path("images/0.png").rename("images/0.txt")
+    run("images", "--prune", status=1)
+    assert numbers() == [1]
+
+
+def test_libraries_read_exactly_the_rows_of_a_pruned_table(tmp_path):
+    import datasets
+    import duckdb
+    import pandas
+    import polars
+
+    write_images("images", 1, 2, 3, 4)
+    run("images")
+    Path("images/0.png").unlink()
+    Path("images/1.png").write_bytes(png(5) + b"longer")
+    assert run("images", "--prune")["removed"] == 1
+    cache = str(tmp_path / "cache")
+    frames = {
+        "pandas": pandas.read_parquet("table/"),
+        "Polars": polars.read_parquet("table/*.parquet").to_pandas(),
+        "DuckDB": duckdb.sql("select * from read_parquet('table/')").df(),
+        "datasets": datasets.load_dataset("table", split="train", cache_dir=cache).to_pandas(),
+    }
+    for library, frame in frames.items():
+        rows = sorted((row.file, round(row.embedding[0])) for row in frame.itertuples())
+        assert rows == [("1.png", 5), ("2.png", 3), ("3.png", 4)], library
 
 
 def test_a_table_of_shards_is_not_replaced_by_images_beside_them():
@@ -125,7 +184,7 @@ def test_a_table_of_shards_is_not_replaced_by_images_beside_them():
     write_images("data", *range(101, 221))
     assert "both images" in run("data", status=1)
     Path("data/z.tar").unlink()
-    assert run("data")["rows"] == 120
+    assert run("data", "--prune")["rows"] == 120
 
 
 def test_a_table_of_images_is_not_replaced_by_shards_beside_them():
@@ -134,37 +193,20 @@ def test_a_table_of_images_is_not_replaced_by_shards_beside_them():
     write_shard("data/backup.tar", 2, 3, 4, 5, 6)
     assert "both images" in run("data", status=1)
     assert numbers() == [1]
-    assert run("data", "--allow-change", "dataset")["rows"] == 5
+    counts = run("data", "--allow-change", "dataset")
+    assert [counts["computed"], counts["vanished"], numbers()] == [5, 1, [1, 2, 3, 4, 5, 6]]
 
 
-def test_a_restored_dataset_needs_no_permission_after_a_wrong_mount():
-    write_images("images/right", *range(1, 41))
+def test_a_restored_dataset_is_not_computed_again_after_a_wrong_mount():
+    write_images("images/right", 1, 2, 3)
     run("images")
     Path("images/right").rename("away")
-    write_images("images/wrong", *range(101, 116))
-    run("images", status=3)
+    write_images("images/wrong", 4)
+    assert run("images")["vanished"] == 3
     shutil.rmtree("images/wrong")
     Path("away").rename("images/right")
-    assert run("images")["removed"] == 15
-
-
-def test_renamed_files_need_no_permission_and_python_names_the_option():
-    write_images("images/old", *range(1, 21))
-    run("images")
-    Path("images/old").rename("images/new")
-    assert run("images")["removed"] == 20
-    shutil.rmtree("images/new")
-    write_images("images", 1)
-    settings = {
-        "model": "model/number.onnx",
-        "inputs": "images",
-        "task": "embedding",
-        "out": "table",
-    }
-    with pytest.warns(dlc.StaleRowsWarning, match='allow_change="size"'):
-        assert dlc.infer(**settings).stale == 20
-    with pytest.warns(dlc.RemovedRowsWarning):
-        assert dlc.infer(**settings, allow_change="size").removed == 20
+    counts = run("images", "--prune")
+    assert [counts["computed"], counts["removed"], numbers()] == [0, 1, [1, 2, 3]]
 
 
 def test_a_table_continues_beside_a_marker_and_without_its_manifest():
@@ -183,7 +225,7 @@ def test_a_new_occurrence_does_not_take_the_result_of_an_old_one():
     run("list.csv", "--keep", "id")
     shutil.rmtree("images")
     Path("list.csv").write_text("path,id\nimages/0.png,new\nimages/0.png,old\n")
-    run("list.csv", "--keep", "id", status=1)
+    run("list.csv", "--keep", "id", status=3)
     assert {row["id"]: row["number"] for row in read_rows("table")} == {"old": 1, "new": None}
 
 
@@ -214,30 +256,42 @@ def test_a_gap_in_a_range_keeps_the_rows_that_it_may_match():
     assert numbers() == [1, 2, 10]
 
 
-def test_an_uploaded_dataset_loses_rows_and_changes_labels_without_inference(node):
-    write_images("images", 1, 2, 3)
-    command("--node", node, "upload_data", "images")
-    run("images", node=node, out="tables/t/")
-    Path("images/0.png").unlink()
-    Path("images/labels.csv").write_text("file,label\n2.png,cat\n")
-    command("--node", node, "upload_data", "images")
-    counts = run("images", node=node, out="tables/t/")
-    assert [counts[name] for name in ["computed", "unchanged", "removed"]] == [0, 2, 1]
-    assert [numbers("tables/t"), numbers("tables/t/_removed")] == [[2, 3], [1]]
-
-
-def test_python_warns_of_stale_and_removed_rows():
+def test_python_warns_once_of_vanished_results_and_prunes_them(capsys):
     write_images("images", 1, 2, 3)
     paths = [f"images/{position}.png" for position in range(3)]
-    dlc.infer("colors.onnx", paths, out="table")
-    with pytest.warns(dlc.RemovedRowsWarning):
-        assert dlc.infer("colors.onnx", paths[:2], out="table").removed == 1
+    infer(paths)
+    with pytest.warns(dlc.VanishedRowsWarning, match="prune=True") as caught:
+        assert infer(paths[:2]).vanished == 1
+    assert len(caught) == 1 and "--prune" not in capsys.readouterr().err
+    summary = infer(paths[:2], prune=True)
+    assert [summary.vanished, summary.removed, numbers()] == [0, 1, [1, 2]]
     Path(paths[0]).unlink()
     with pytest.warns(dlc.StaleRowsWarning, match="0.png"):
-        assert dlc.infer("colors.onnx", paths[:2], out="table", allow_change="dataset").stale == 1
-    shutil.rmtree("images")
-    with pytest.raises(dlc.JobFailedError, match="stale"):
-        dlc.infer("colors.onnx", paths[:2], out="table", append=True)
+        assert infer(paths[:2]).stale == 1
+
+
+def test_python_warns_of_a_refused_prune_and_of_a_missing_part():
+    write_images("images", 1)
+    write_images("images/nas", 2)
+    infer("images")
+    (part,) = Path("table").glob("part-*")
+    part.unlink()
+    with pytest.warns(dlc.DlcWarning, match=part.name):
+        assert infer("images").computed == 2
+    Path("images/nas/0.png").unlink()
+    with pytest.warns(dlc.SkippedFilesWarning):
+        with pytest.warns(dlc.VanishedRowsWarning, match="removed nothing.*nas"):
+            assert infer("images", prune=True).removed == 0
+
+
+def test_python_warns_of_changed_but_not_of_vanished_inputs_if_the_table_appends():
+    write_images("images", 1, 2)
+    infer("images", append=True)
+    Path("images/1.png").unlink()
+    assert infer("images").vanished == 1
+    Path("images/0.png").write_bytes(png(3) + b"longer")
+    with pytest.warns(dlc.StaleRowsWarning, match="new path.*0.png"):
+        assert infer("images").stale == 1
 
 
 def test_the_debug_log_says_why_an_input_is_computed_again(monkeypatch):

@@ -126,7 +126,7 @@ def test_two_tables_of_one_model_have_the_same_class_numbers():
     command("infer", "fruit/model.onnx", "photos", "--out", "all/")
     # The writer of the table now encodes a part itself.
     Path("photos/11.png").unlink()
-    command("infer", "fruit/model.onnx", "photos", "--out", "all/")
+    command("infer", "fruit/model.onnx", "photos", "--out", "all/", "--prune")
     for part in ["plums.parquet", *Path("all").glob("*.parquet")]:
         assert json.loads(pq.read_schema(part).metadata[b"dlc.labels"]) == ["apple", "plum"]
     for table in ["plums.parquet", "all"]:

@@ -23,11 +23,11 @@ from ._errors import (
     JobCancelledError,
     JobFailedError,
     NotFoundError,
-    RemovedRowsWarning,
     SkippedFilesWarning,
     StaleRowsWarning,
     UnavailableError,
     UnsupportedModelError,
+    VanishedRowsWarning,
 )
 from ._evaluate import evaluate
 from ._gallery import Gallery, show
@@ -52,13 +52,13 @@ __all__ = [
     "NotFoundError",
     "Options",
     "Predictor",
-    "RemovedRowsWarning",
     "SkippedFilesWarning",
     "StaleRowsWarning",
     "Status",
     "Summary",
     "UnavailableError",
     "UnsupportedModelError",
+    "VanishedRowsWarning",
     "connect",
     "embed_text",
     "evaluate",

@@ -48,8 +48,8 @@ class SkippedFilesWarning(DlcWarning):
 
 
 class StaleRowsWarning(DlcWarning):
-    """Some inputs could not be read, and the table `out` keeps their earlier results."""
+    """The table `out` keeps earlier results of unreadable inputs, or with `append` changed ones."""
 
 
-class RemovedRowsWarning(DlcWarning):
-    """Some rows have left the table `out`, because their inputs have vanished."""
+class VanishedRowsWarning(DlcWarning):
+    """A table has results whose inputs are no longer in its dataset. `prune=True` removes them."""

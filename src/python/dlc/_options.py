@@ -56,9 +56,11 @@ class Options(RowOptions, total=False):
     keep: str | Sequence[str]
     # Without a cluster: prefixes of URLs that a list may name, even at a private address.
     share: str | Sequence[str]
-    # With a directory as `out`: keep the rows of vanished inputs, in this and all later calls.
+    # With a directory as `out`: remove the results of vanished inputs, in this call only.
+    prune: bool
+    # With a directory as `out`: only add rows, in this and all later calls. It excludes `prune`.
     append: bool
-    # With a directory as `out`: continue it although its "model", "dataset" or "size" has changed.
+    # With a directory as `out`: continue it although its "model" or "dataset" has changed.
     allow_change: str | Sequence[str]
     # Try the job on only the first `limit` inputs. `out` cannot be a directory then.
     limit: int

@@ -1,8 +1,4 @@
-"""Summarizes a finished job, and warns of inputs that have no result.
-
-A row is *stale* if an earlier job has written it into the table `out`, and it stays there although
-its input is now unreadable or gone.
-"""
+"""Summarizes a finished job, and warns of inputs and results that do not match."""
 
 from __future__ import annotations
 
@@ -14,9 +10,9 @@ from typing import Any, Mapping, NamedTuple
 from ._errors import (
     DlcWarning,
     ErrorRowsWarning,
-    RemovedRowsWarning,
     SkippedFilesWarning,
     StaleRowsWarning,
+    VanishedRowsWarning,
 )
 
 # A warning names at most this many causes.
@@ -34,11 +30,12 @@ class Summary(NamedTuple):
     errors: int
     # The files that are not inputs.
     skipped: int
-    # With `out`: the earlier results that stay because their inputs could not be read, or because
-    # the table would otherwise lose more than a tenth of its results.
+    # With `out`: the earlier results that stay although their inputs could not be read, or with
+    # `append` have changed.
     stale: int = 0
-    # With `out`: the results that have moved to `_removed/`, because their inputs have vanished.
-    # With `append`, these are the results that newer rows have replaced.
+    # With `out`: the results that stay although the dataset no longer has their inputs.
+    vanished: int = 0
+    # With `prune`: the results of vanished inputs that this job has removed.
     removed: int = 0
     # After `infer`: the share of the labelled rows that are correct, if the true labels are the
     # model's classes.
@@ -53,33 +50,50 @@ def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
     """
     computed = ended.get("computed", ended["count"])
     rows = ended.get("rows", computed)
-    counts = {name: ended.get(name, 0) for name in ["errors", "skipped", "stale", "removed"]}
+    names = ["errors", "skipped", "stale", "vanished", "removed"]
+    counts = {name: ended.get(name, 0) for name in names}
     summary = Summary(ended["job"], rows, computed, **counts, accuracy=ended.get("accuracy"))
     omissions = ended["omissions"]
     if summary.errors:
         text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"
         _warn(ErrorRowsWarning, text, _group(cell_errors) or omissions["errors"])
-    # `protected` counts the rows that the safeguard against mass removal has kept.
-    if ended.get("protected"):
-        text = (
-            f"the table would lose more than a tenth of its results, so {ended['protected']:,} "
-            'rows of vanished inputs stay as stale. To remove them, pass `allow_change="size"`'
-        )
-        _warn(StaleRowsWarning, text, [])
-    elif summary.stale:
-        text = f"stale rows, whose inputs could not be read: {summary.stale:,}"
-        _warn(StaleRowsWarning, text, omissions["stale"])
-    # `replaced` equals `removed` if the job appends, and is otherwise 0.
-    if ended.get("replaced"):
-        text = f"earlier results of changed files that have moved to _removed/: {summary.removed:,}"
-        _warn(RemovedRowsWarning, text, [])
-    elif summary.removed:
-        text = f"rows of vanished inputs that have moved to _removed/: {summary.removed:,}"
-        _warn(RemovedRowsWarning, f"{text}. With `append=True`, such rows stay in the table", [])
+    # Only a directory of parts has results from earlier runs.
+    if "stale" in ended:
+        _warn_of_earlier_results(ended)
     if summary.skipped:
         groups = omissions["skipped"]["files"] + omissions["skipped"]["others"]
         _warn(SkippedFilesWarning, f"paths that were skipped: {summary.skipped:,}", groups)
     return summary
+
+
+def _warn_of_earlier_results(ended: dict[str, Any]) -> None:
+    if ended["changed"]:
+        text = (
+            f"stale rows, whose inputs have changed or could not be read: {ended['stale']:,}. "
+            "A table with `append` replaces no result, so give new paths to the changed files, "
+            f"such as {', '.join(ended['changed'])}"
+        )
+        _warn(StaleRowsWarning, text, ended["omissions"]["stale"])
+    elif ended["stale"]:
+        text = f"stale rows, whose inputs could not be read: {ended['stale']:,}"
+        _warn(StaleRowsWarning, text, ended["omissions"]["stale"])
+
+    if ended["prune_refusal"]:
+        text = f"`prune=True` has removed nothing: {ended['prune_refusal']}"
+        _warn(VanishedRowsWarning, text, [])
+    elif ended["vanished"] and not ended["append"]:
+        text = (
+            f"results whose inputs the dataset no longer has: {ended['vanished']:,}. "
+            "To remove them, pass `prune=True`"
+        )
+        _warn(VanishedRowsWarning, text, [])
+
+    if ended["missing_parts"]:
+        text = (
+            f"the table has lost parts, such as {', '.join(ended['missing_parts'])}. Those of "
+            "their inputs that the dataset still has were computed again"
+        )
+        _warn(DlcWarning, text, [])
 
 
 def _group(cell_errors: Mapping[int, str]) -> list[dict[str, Any]]:

@@ -13,7 +13,7 @@ import duckdb
 import dlc
 
 table, dataset, column, model, joined_file = sys.argv[1:]
-old = duckdb.read_parquet(f"{table}/*.parquet")
+old = duckdb.from_arrow(dlc.open_table(table))
 if column.lower() in map(str.lower, old.columns):
     sys.exit(f"{table} has a column {column} already: choose another name")
 
@@ -21,7 +21,7 @@ if column.lower() in map(str.lower, old.columns):
 second_table = f"{table.rstrip('/')}-{column}/"
 dlc.infer(model, dataset, out=second_table)
 
-new = duckdb.read_parquet(f"{second_table}*.parquet")
+new = duckdb.from_arrow(dlc.open_table(second_table))
 # If the dataset is a list of paths, it may name an image twice. DISTINCT ON keeps the join from
 # multiplying those rows. DuckDB reads `new` from the Python variable.
 added = duckdb.sql(f"""

@@ -10,6 +10,8 @@ import sys
 
 import duckdb
 
+import dlc
+
 QUERY = """
 WITH usable AS (
     SELECT file, embedding, metadata, metadata.width * metadata.height AS pixels
@@ -25,6 +27,6 @@ ANTI JOIN usable AS larger ON (larger.pixels, larger.file) > (usable.pixels, usa
 """
 
 table, curated_file = sys.argv[1:]
-images = duckdb.read_parquet(f"{table}/*.parquet")
+images = duckdb.from_arrow(dlc.open_table(table))
 images.query("images", QUERY).write_parquet(curated_file)
 print(f"kept {len(duckdb.read_parquet(curated_file))} of {len(images)} URLs")

@@ -10,12 +10,13 @@ import sys
 
 import faiss
 import numpy
-import pandas
+
+import dlc
 
 # A lower value also finds other photographs of the same scene.
 SIMILARITY_MIN = 0.9
 
-rows = pandas.read_parquet(sys.argv[1]).query("error.isna()")
+rows = dlc.open_table(sys.argv[1]).to_table().to_pandas().query("error.isna()")
 files = list(rows["file"])
 embeddings = numpy.stack(rows["embedding"])
 faiss.normalize_L2(embeddings)

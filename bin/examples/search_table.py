@@ -9,7 +9,6 @@ The images are embedded once. The table records its model, whose text tower embe
 import sys
 
 import numpy
-from pandas import read_parquet
 
 import dlc
 
@@ -22,7 +21,7 @@ try:
 except dlc.DlcError as error:
     sys.exit(str(error))
 
-rows = read_parquet(table)
+rows = dlc.open_table(table).to_table().to_pandas()
 if "embedding" not in rows:
     sys.exit(f"{table} has no embeddings: compute it without --labels, or with --embeddings")
 rows = rows[rows["error"].isna()].copy()

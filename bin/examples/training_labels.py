@@ -12,7 +12,8 @@ import sys
 from pathlib import Path
 
 import numpy as np
-import pyarrow.dataset as ds
+
+import dlc
 
 # COCO and YOLO mark a keypoint with 2 if it is visible, and with 0 if it has no label.
 VISIBLE = 2
@@ -120,7 +121,7 @@ def rows_with_boxes(table):
 
 
 def main(table_path, photos, output):
-    table = ds.dataset(table_path)
+    table = dlc.open_table(table_path)
     classes = read_classes(table)
     categories = [{"id": number, "name": name} for number, name in enumerate(classes)]
     coco = {"info": {}, "images": [], "annotations": [], "categories": categories}

@@ -61,7 +61,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         url = urlsplit(self.path)
-        key = unquote(url.path.removeprefix("/images/"))
+        key = unquote(url.path.removeprefix("/images").removeprefix("/"))
         self.server.count(self.command if key else "LIST")
         if not key:
             self.reply(200, self.server.listing(dict(parse_qsl(url.query))))

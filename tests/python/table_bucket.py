@@ -36,7 +36,7 @@ class TableBucket(CountingBucket):
 
 class TableHandler(Handler):
     def key(self):
-        return unquote(urlsplit(self.path).path.removeprefix("/images/"))
+        return unquote(urlsplit(self.path).path.removeprefix("/images").removeprefix("/"))
 
     def do_GET(self):
         if is_part(self.key()):

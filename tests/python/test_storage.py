@@ -10,6 +10,8 @@ import pytest
 from numbered_images import infer_command, png, read_rows, write_number_model
 from table_bucket import TableBucket
 
+import dlc
+
 IN_BUCKET = "s3://images/table/"
 
 
@@ -112,6 +114,13 @@ def test_a_throttled_writer_keeps_its_lease_and_the_staged_part(bucket):
 def test_a_table_needs_no_permission_to_list_the_whole_bucket(bucket):
     bucket.denies_missing_objects = True
     assert run(out=IN_BUCKET)[0] == 3
+
+
+def test_python_opens_a_table_in_a_bucket(bucket):
+    run(out=IN_BUCKET)
+    (part,) = bucket.parts()
+    bucket.objects[part.replace("-00000-", "-00001-")] = bucket.objects[part]
+    assert dlc.open_table(IN_BUCKET).to_table().num_rows == 3
 
 
 def test_many_parts_are_opened_at_once_and_removed_with_few_listings(bucket):

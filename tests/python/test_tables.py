@@ -7,9 +7,11 @@ import re
 import shutil
 import subprocess
 import tarfile
+import warnings
 from pathlib import Path
 
 import pytest
+from conftest import COLORS
 from numbered_images import infer_command, png, read_rows, write_number_model
 
 import dlc
@@ -45,7 +47,9 @@ def run(*arguments, status=0, **settings):
 
 def run_with_faults(*arguments):
     """Runs a job that must complete with status 3, and returns its counts."""
-    ended = subprocess.run(infer_command(*arguments), capture_output=True, text=True)
+    # Permissions do not apply to root, unless it gives up these capabilities.
+    as_user = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] * (os.getuid() == 0)
+    ended = subprocess.run([*as_user, *infer_command(*arguments)], capture_output=True, text=True)
     assert ended.returncode == 3, ended.stderr
     return json.loads(ended.stdout)
 
@@ -137,8 +141,6 @@ def test_a_missing_mount_stops_pruning_but_not_the_run(fault):
         Path("images/nas").symlink_to("nowhere")
     else:
         Path("images/nas").mkdir(mode=0o755 if fault == "empty directory" else 0)
-    if fault == "unreadable directory" and os.access("images/nas", os.R_OK):
-        pytest.skip("this user can read every directory")
     counts = run_with_faults("images", "--prune")
     assert "nas" in counts["prune_refusal"]
     assert numbers() == [1, 2, 3, 4]
@@ -292,6 +294,47 @@ def test_python_warns_of_changed_but_not_of_vanished_inputs_if_the_table_appends
     Path("images/0.png").write_bytes(png(3) + b"longer")
     with pytest.warns(dlc.StaleRowsWarning, match="new path.*0.png"):
         assert infer("images").stale == 1
+
+
+def test_python_reads_only_the_parts_of_a_complete_manifest():
+    write_images("images", 1, 2)
+    infer("images")
+    shutil.copytree("table", "mirror")
+    Path("images/0.png").unlink()
+    infer("images", prune=True)
+    shutil.copytree("table", "mirror", dirs_exist_ok=True)
+    assert dlc.open_table("mirror").to_table()["file"].to_pylist() == ["1.png"]
+    Path("mirror/_manifest.json").unlink()
+    with pytest.warns(dlc.DlcWarning, match="no complete manifest"):
+        assert dlc.open_table("mirror").count_rows() == 3
+    (part,) = Path("table").glob("part-*")
+    part.unlink()
+    with pytest.raises(dlc.InvalidInputError, match=part.name):
+        dlc.open_table("table")
+
+
+@pytest.mark.parametrize("append", [False, True])
+def test_each_reader_in_python_warns_once_of_vanished_results(cluster, capsys, append):
+    def count_warnings(read):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            read()
+        assert "--prune" not in capsys.readouterr().err
+        return sum(warning.category is dlc.VanishedRowsWarning for warning in caught)
+
+    labels = "".join(f"{number:02}.png,{COLORS[number % 3]}\n" for number in range(11))
+    Path("photos/labels.csv").write_text(f"file,label\n{labels}")
+    cluster.submit("colors.onnx", "./photos", out="tables/t", append=append).wait()
+    Path("photos/11.png").unlink()
+    job = cluster.submit("colors.onnx", "./photos", out="tables/t")
+    readers = [
+        job.to_arrow,
+        lambda: list(cluster.job(job.id).to_batches()),
+        lambda: dlc.evaluate("tables/t", "photos"),
+        lambda: dlc.evaluate("tables/t", "photos", progress=False),
+        lambda: dlc.open_table("tables/t"),
+    ]
+    assert [count_warnings(read) for read in readers] == [0 if append else 1] * len(readers)
 
 
 def test_the_debug_log_says_why_an_input_is_computed_again(monkeypatch):

@@ -34,6 +34,7 @@ from ._gallery import Gallery, show
 from ._infer import infer, infer_batches
 from ._model import Model
 from ._options import Options
+from ._parts import open_table
 from ._predictor import Predictor
 from ._summary import Summary
 from ._texts import embed_text
@@ -64,5 +65,6 @@ __all__ = [
     "evaluate",
     "infer",
     "infer_batches",
+    "open_table",
     "show",
 ]

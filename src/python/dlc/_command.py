@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import tempfile
 import warnings
 from contextlib import suppress
-from typing import IO, Any, Sequence
+from typing import IO, Any, Callable, Sequence
 
 from ._errors import (
     DlcError,
@@ -37,12 +38,22 @@ _ERRORS = {
 _JOB_ERRORS = {"FAILED": JobFailedError, "CANCELLED": JobCancelledError}
 # After an interrupt, a command that runs its own node needs time to write the finished rows.
 _STOP_SECONDS = 60
+# The notice with which every reader of a table counts the results of vanished inputs.
+_VANISHED = re.compile(r"The table has ([\d,]+) results? whose inputs? ha(?:s|ve) vanished\.")
 
 
 def run(
-    arguments: Sequence[str], *, progress: bool | None = None, stdin: IO[bytes] | None = None
+    arguments: Sequence[str],
+    *,
+    progress: bool | None = None,
+    stdin: IO[bytes] | None = None,
+    on_vanished: Callable[[int], None] = lambda count: None,
 ) -> dict[str, Any]:
-    """Runs `dlc --json ARGUMENTS`, and returns its object. Raises a `DlcError` if it fails."""
+    """Runs `dlc --json ARGUMENTS`, and returns its object. Raises a `DlcError` if it fails.
+
+    A notice about the results of vanished inputs is not shown, because it becomes a warning, which
+    `progress=False` does not hide. `on_vanished` gets its count. A job's summary has the count too.
+    """
     with tempfile.TemporaryFile() as output:
         process = subprocess.Popen(
             [DLC, "--json", *arguments],
@@ -54,7 +65,7 @@ def run(
             start_new_session=True,
         )
         try:
-            failure = _relay_messages(process, progress)
+            failure = _relay_messages(process, progress, on_vanished)
             process.wait()
         finally:
             _stop(process)
@@ -80,7 +91,9 @@ def to_error(failure: dict[str, str]) -> DlcError:
     return _ERRORS.get(failure.get("kind", ""), DlcError)(failure["error"])
 
 
-def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> dict[str, Any]:
+def _relay_messages(
+    process: subprocess.Popen[bytes], progress: bool | None, on_vanished: Callable[[int], None]
+) -> dict[str, Any]:
     """Shows the progress and the notices until the command ends. Returns its error, if any."""
     assert process.stderr
     failure = {}
@@ -92,6 +105,8 @@ def _relay_messages(process: subprocess.Popen[bytes], progress: bool | None) -> 
                 display.show_progress(message["progress"])
             elif "error" in message:
                 failure = message
+            elif vanished := _VANISHED.search(message["notice"]):
+                on_vanished(int(vanished[1].replace(",", "")))
             else:
                 display.show_notice(message["notice"])
     finally:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from . import _command, _inputs, _temporary
 from ._errors import DlcWarning, InvalidInputError
 from ._options import Options, path_arguments, to_arguments
+from ._summary import warn_of_vanished
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -69,7 +70,9 @@ def evaluate(
                 _backdate(Path(inputs.argument))
             if inputs.list_file:
                 stdin = stack.enter_context(inputs.list_file.open("rb"))
-        evaluation = _command.run(arguments, progress=progress, stdin=stdin)
+        evaluation = _command.run(
+            arguments, progress=progress, stdin=stdin, on_vanished=warn_of_vanished
+        )
     # If some images are gone, the others have probably moved, and would get other images' rows.
     if is_matched_by_position and evaluation["unmatched"]:
         raise InvalidInputError(f"the table has rows beyond the end of `dataset`. {_BY_POSITION}")

@@ -66,6 +66,14 @@ def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
     return summary
 
 
+def warn_of_vanished(count: int) -> None:
+    text = (
+        f"results whose inputs have vanished from the dataset: {count:,}. "
+        "To remove them, run `infer` with `prune=True`"
+    )
+    _warn(VanishedRowsWarning, text, [])
+
+
 def _warn_of_earlier_results(ended: dict[str, Any]) -> None:
     if ended["changed"]:
         text = (
@@ -82,11 +90,7 @@ def _warn_of_earlier_results(ended: dict[str, Any]) -> None:
         text = f"`prune=True` has removed nothing: {ended['prune_refusal']}"
         _warn(VanishedRowsWarning, text, [])
     elif ended["vanished"] and not ended["append"]:
-        text = (
-            f"results whose inputs the dataset no longer has: {ended['vanished']:,}. "
-            "To remove them, pass `prune=True`"
-        )
-        _warn(VanishedRowsWarning, text, [])
+        warn_of_vanished(ended["vanished"])
 
     if ended["missing_parts"]:
         text = (

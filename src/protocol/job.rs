@@ -7,6 +7,7 @@ use std::num::NonZero;
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::stored::since;
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
 use crate::source::kept::KeptColumn;

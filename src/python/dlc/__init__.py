@@ -23,17 +23,18 @@ from ._errors import (
     JobCancelledError,
     JobFailedError,
     NotFoundError,
-    RemovedRowsWarning,
     SkippedFilesWarning,
     StaleRowsWarning,
     UnavailableError,
     UnsupportedModelError,
+    VanishedRowsWarning,
 )
 from ._evaluate import evaluate
 from ._gallery import Gallery, show
 from ._infer import infer, infer_batches
 from ._model import Model
 from ._options import Options
+from ._parts import open_table
 from ._predictor import Predictor
 from ._summary import Summary
 from ._texts import embed_text
@@ -52,17 +53,18 @@ __all__ = [
     "NotFoundError",
     "Options",
     "Predictor",
-    "RemovedRowsWarning",
     "SkippedFilesWarning",
     "StaleRowsWarning",
     "Status",
     "Summary",
     "UnavailableError",
     "UnsupportedModelError",
+    "VanishedRowsWarning",
     "connect",
     "embed_text",
     "evaluate",
     "infer",
     "infer_batches",
+    "open_table",
     "show",
 ]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use dlc_protocol::encoding::stored::since;
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
 use dlc_protocol::source::kept;

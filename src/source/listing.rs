@@ -226,7 +226,12 @@ impl Listing {
     }
 
     /// Describes the entry at `path`. If `file` is an error, its identity has the `failure_kind`.
-    fn input(&self, path: &RelativePath, file: Result<FilePart, String>, failure_kind: IdentityKind) -> ListedFile {
+    fn input(
+        &self,
+        path: &RelativePath,
+        file: Result<FilePart, String>,
+        failure_kind: IdentityKind,
+    ) -> ListedFile {
         let key = path.to_string();
         let truth = self.labels.get(&key);
         let identity = self.source.selection.run.map(|_| match &file {

@@ -135,7 +135,8 @@ impl<'a> Jobs<'a> {
             let list = &self.lists[self.run.now().millis() as usize % self.lists.len()];
             let root = self.run.dir.join("out/table").display().to_string();
             let allowed_changes = vec![TableChange::Dataset];
-            let parts = PartsSpec { root, is_pruning: true, allowed_changes, ..PartsSpec::default() };
+            let parts =
+                PartsSpec { root, is_pruning: true, allowed_changes, ..PartsSpec::default() };
             self.submit(client, list, jobs::parts_sink(parts))?;
         }
         Ok(())

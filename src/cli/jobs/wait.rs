@@ -187,6 +187,7 @@ pub(crate) fn describe(ended: &JobSummary) -> Value {
         json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
         json["removed"] = json!(run.map_or(0, |run| run.removed));
         json["vanished"] = json!(progress.vanished());
+        json["append"] = json!(run.is_some_and(|run| run.is_appending));
         json["prune_refusal"] = json!(run.and_then(|run| run.prune_refusal.as_ref()));
         json["changed"] = json!(run.map_or(&[][..], |run| &run.changed));
         json["missing_parts"] = json!(run.map_or(&[][..], |run| &run.missing_parts));
@@ -283,7 +284,8 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
             lines.push(format!("job {job} has kept {}:", counted(run.stale.total(), "stale row")));
             lines.extend(run.stale.groups().into_iter().map(|group| line(group, &group.cause)));
         }
-        if run.missing_part_count > 0 {
+        // The Python package warns of missing parts itself.
+        if run.missing_part_count > 0 && !parent::is_program() {
             lines.push(format!(
                 "{} had lost {} of its manifest, so the inputs that the dataset still has were \
                  computed again:",
@@ -374,7 +376,10 @@ impl Failure for JobError {
     fn exit_status(&self) -> u8 {
         match self {
             Self::Failed { .. } | Self::Cancelled { .. } => EXIT_FAILURE,
-            Self::ErrorRows { .. } | Self::StaleRows { .. } | Self::ChangedInputs { .. } | Self::PruneRefused { .. } => EXIT_BAD_ROWS,
+            Self::ErrorRows { .. }
+            | Self::StaleRows { .. }
+            | Self::ChangedInputs { .. }
+            | Self::PruneRefused { .. } => EXIT_BAD_ROWS,
         }
     }
 }

@@ -9,9 +9,9 @@ use std::path::Path;
 use dlc_protocol::client::JobSummary;
 use dlc_protocol::parts::{Landmark, PartsSpec, RunSummary};
 use dlc_protocol::text::list;
-use dlc_util::progress;
 use dlc_util::terminal::counted;
 use dlc_util::units::{format_bytes, format_number, format_seconds};
+use dlc_util::{parent, progress};
 use indicatif::HumanCount;
 
 use crate::output::table_output::WrittenTable;
@@ -86,8 +86,10 @@ fn describe_pruning(run: &RunSummary) -> Option<String> {
     if run.removed > 0 {
         return Some(format!("--prune has removed {}", counted(run.removed, "result")));
     }
-    // `--prune` is no remedy for a table with `--append`, nor for a run that has tried it.
-    if run.vanished == 0 || run.is_appending || run.prune_refusal.is_some() {
+    // `--prune` is no remedy for a table with `--append`, nor for a run that has tried it. The
+    // Python package names its own option.
+    if run.vanished == 0 || run.is_appending || run.prune_refusal.is_some() || parent::is_program()
+    {
         return None;
     }
     Some(match run.vanished {

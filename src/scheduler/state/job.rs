@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::encoding::stored::since;
 use dlc_protocol::client::{JobStats, JobStatus};
+use dlc_protocol::encoding::stored::since;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::metrics::stages::JobStages;

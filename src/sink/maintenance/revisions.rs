@@ -109,7 +109,13 @@ impl RevisionMatching {
             };
             let revision = span.first.revision;
             for (serial, &name) in span.serials().zip(names) {
-                shard.records.push(Record { name, revision, serial, part, is_unread: span.is_unread });
+                shard.records.push(Record {
+                    name,
+                    revision,
+                    serial,
+                    part,
+                    is_unread: span.is_unread,
+                });
             }
         }
     }

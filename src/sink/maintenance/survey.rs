@@ -213,8 +213,8 @@ impl Survey {
 
     /// Adds the unclaimed results to the surplus, if the run may remove them.
     fn decide_pruning(&mut self, editor: &Editor) {
-        let is_asked = editor.orders.parts.is_pruning
-            || failpoints::is_active(Failpoint::PrunedUnasked);
+        let is_asked =
+            editor.orders.parts.is_pruning || failpoints::is_active(Failpoint::PrunedUnasked);
         if !is_asked || self.unclaimed.is_empty() {
             return;
         }
@@ -281,6 +281,7 @@ fn find_unread_results(destination: &Destination) -> RangeSet<u64> {
         return unread;
     }
     // A task whose rows were thought to be lost may have read the input after all.
-    let read = RangeSet::from_iter(own.flat_map(|part| without(&part.serials, &part.unread_serials)));
+    let read =
+        RangeSet::from_iter(own.flat_map(|part| without(&part.serials, &part.unread_serials)));
     &without(&unread, &read) & &result_serials(destination.earlier_parts())
 }

@@ -40,7 +40,10 @@ fn announced_bytes(end: &[u8]) -> Option<u64> {
 }
 
 /// Returns whether the part with this `index` has the footer that was written.
-pub(crate) fn has_intact_footer(part: &PartReader, index: &PartIndex) -> Result<bool, StorageError> {
+pub(crate) fn has_intact_footer(
+    part: &PartReader,
+    index: &PartIndex,
+) -> Result<bool, StorageError> {
     let Some(FooterDigest { bytes, digest }) = index.footer else { return Ok(false) };
     Ok(Digest::of(&part.read_last(bytes.min(VERIFIED_BYTES_MAX))?).0 == digest)
 }

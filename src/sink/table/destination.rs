@@ -50,11 +50,7 @@ pub(crate) struct Destination {
 
 impl Destination {
     pub(crate) fn new(lease: TableLease) -> Destination {
-        Destination {
-            lease,
-            table: Table::default(),
-            has_manifest: false,
-        }
+        Destination { lease, table: Table::default(), has_manifest: false }
     }
 
     /// Iterates over the parts of earlier runs, oldest first.

@@ -86,7 +86,7 @@ impl EarlierRows {
             match span.shard() {
                 Some(shard) => {
                     let revisions = shards.entry(shard).or_default();
-*revisions.entry(span.first.revision).or_default() |= !span.is_error;
+                    *revisions.entry(span.first.revision).or_default() |= !span.is_error;
                 }
                 None => rows.push(span),
             }
@@ -106,7 +106,8 @@ impl EarlierRows {
             errors: range_set(spans().filter(|span| span.is_error).map(|span| span.serials())),
             shards,
             last_members: last_members.map(|span| span.first.serial()).collect(),
-            is_appending: settings.append && !failpoints::is_active(Failpoint::AppendReplacesResult),
+            is_appending: settings.append
+                && !failpoints::is_active(Failpoint::AppendReplacesResult),
             is_pruning,
             roots: settings.roots(),
         }
@@ -133,7 +134,9 @@ impl EarlierRows {
                 IdentityKind::Shard => self.lookup_shard(&input),
                 // Only `--prune` asks what an empty directory has had. With `--append`, inputs may be
                 // deleted after their job, so a broken link is no sign of a fault either.
-                IdentityKind::EmptyDirectory if !self.is_pruning => unclaimed(InputState::Unchanged),
+                IdentityKind::EmptyDirectory if !self.is_pruning => {
+                    unclaimed(InputState::Unchanged)
+                }
                 IdentityKind::Unusable if self.is_appending => unclaimed(InputState::Unchanged),
                 IdentityKind::Invalid
                 | IdentityKind::Unread
@@ -277,8 +280,9 @@ impl EarlierRows {
             let claimed = first..last + 1;
             return Verdict { state: InputState::Unchanged, claimed, known_as: None };
         }
-        let has_other_results =
-            revisions.iter().any(|(revision, has_results)| *revision != shard.revision && *has_results);
+        let has_other_results = revisions
+            .iter()
+            .any(|(revision, has_results)| *revision != shard.revision && *has_results);
         if self.is_appending && has_other_results {
             return unclaimed(InputState::Conflicting);
         }

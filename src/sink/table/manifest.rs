@@ -6,8 +6,8 @@
 
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::parts::{DestinationFile, PartFile, RunSummary};
-use serde::{Deserialize, Serialize};
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::environment::{Storage, StorageError};

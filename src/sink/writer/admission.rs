@@ -202,7 +202,8 @@ fn check_release(
         return Err(WriteError::Outdated);
     }
     let Some(oldest) = parts.first() else { return Ok(()) };
-    let start = storage.read(DestinationFile::Part(oldest.name), ByteRange { offset: 0, length: 16 });
+    let start =
+        storage.read(DestinationFile::Part(oldest.name), ByteRange { offset: 0, length: 16 });
     // If the part cannot be read, the opening of the table finds out why.
     if start.is_ok_and(|start| is_outdated(&start)) { Err(WriteError::Outdated) } else { Ok(()) }
 }

@@ -112,7 +112,8 @@ fn check_contents(editor: &mut Editor, contents: &Contents) -> Result<(), WriteE
     }
     // The first change of a part takes the list out of the manifest, so the table lease keeps the
     // names until a run completes and reports them.
-    if let Some(missing) = MissingParts::find(editor.batches.environment().storage(), &contents.parts)?
+    if let Some(missing) =
+        MissingParts::find(editor.batches.environment().storage(), &contents.parts)?
         && missing != lease.record.missing_parts
     {
         lease.record.missing_parts = missing;

@@ -298,8 +298,7 @@ impl Sim {
             }
             // The tests in `mounts` check which of their jobs fail, and why.
             JobStatus::Failed if !self.parts.own_disks.is_empty() && job.row_count == 0 => Ok(()),
-            JobStatus::Failed if !self.shares.was_unusable =>
-            {
+            JobStatus::Failed if !self.shares.was_unusable => {
                 Err(format!("job {id} has failed: {job:?}"))
             }
             _ => Ok(()),

@@ -219,6 +219,9 @@ impl Night {
         }
         let mut groups = 0..SLOTS / GROUP_SLOTS;
         let group = groups.find(|group| name.starts_with(&group_name(*group))).expect("a shard");
+        if self.listed(group * GROUP_SLOTS).is_none() {
+            return false;
+        }
         let shard = self.shard_identity(group);
         let results = rows.iter().filter(|row| !row.outcome.is_error());
         let mut identities = results.filter_map(|row| row.identity);

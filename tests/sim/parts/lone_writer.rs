@@ -7,7 +7,9 @@ use std::time::Duration;
 use dlc_protocol::encoding::stored::Stored as _;
 use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity, Opened, PartsSpec, RunId, SourceColumns, WriterActivity};
+use dlc_protocol::parts::{
+    Identity, IdentityKind, NamedIdentity, Opened, PartsSpec, RunId, SourceColumns, WriterActivity,
+};
 use dlc_protocol::results::{PartKind, Row};
 use dlc_protocol::scheduler::held::{PartFormat, PartOrder, PartTarget, StagingArea, TableFormat};
 use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};

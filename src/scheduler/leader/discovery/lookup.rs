@@ -8,7 +8,8 @@ use std::slice::Iter;
 use std::time::Duration;
 
 use dlc_protocol::parts::{
-    CHANGED_INPUT, Identity, IdentityKind, InputState, LookupReply, LookupRequest, NamedIdentity, Verdict,
+    CHANGED_INPUT, Identity, IdentityKind, InputState, LookupReply, LookupRequest, NamedIdentity,
+    Verdict,
 };
 use dlc_protocol::source::address::redact;
 use dlc_protocol::source::listing::{ListedFile, ListedPage, scale};
@@ -134,7 +135,12 @@ fn reason_to_fail<'a>(
 
 /// Removes the unchanged shards from `page`, and marks how the other shards must be read.
 /// `verdicts` has one verdict for each shard.
-fn drop_unchanged_shards(job: JobId, root_index: u64, mut verdicts: Iter<Verdict>, page: &mut ListedPage) {
+fn drop_unchanged_shards(
+    job: JobId,
+    root_index: u64,
+    mut verdicts: Iter<Verdict>,
+    page: &mut ListedPage,
+) {
     let listed_bytes = page.findings.shard_bytes();
     let mut shards = page.shard_identities.iter();
     page.findings.shards.retain_mut(|cursor| {

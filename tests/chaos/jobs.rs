@@ -26,8 +26,7 @@ const CLASSES: u32 = 16;
 /// The number of images per task. Small tasks make a job last long enough to meet faults.
 const BATCH_SIZE: u32 = 4;
 /// The number of input lists. All lists name the same images. Some images differ in their true
-/// label, and keep their results. Others differ in their path, so their rows are removed and
-/// computed again.
+/// label, so their rows are replaced. Others differ in their path, so their rows are pruned.
 const LISTS: u32 = 3;
 const MODEL: &str = "columns";
 

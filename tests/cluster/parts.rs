@@ -71,9 +71,10 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     fs::write(home.join("photos/new.png"), png(2)).unwrap();
     fs::remove_file(home.join("photos/2.png")).unwrap();
     let output = run(&[], 0);
-    assert_eq!(counts(&output), [20, 3, 0, 1]);
+    assert_eq!(counts(&output), [21, 3, 0, 0]);
+    assert!(output.contains(r#""vanished":1"#), "{output}");
     assert!(output.contains(r#""skipped":0"#), "the table is listed as input: {output}");
-    assert_eq!(files(&table.join("_removed")), ["2.png"]);
+    assert_eq!(counts(&run(&["--prune"], 0)), [20, 0, 0, 1]);
     first.retain(|file| file != "2.png");
     assert_eq!(files(&table), [first, vec!["new.png".into()]].concat());
 
@@ -88,16 +89,16 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();
     assert!(text(&inner.stderr).contains("inside the table"), "{inner:?}");
     let manifest = fs::read_to_string(table.join("_manifest.json")).unwrap();
-    let later = manifest.replace(r#""version": 4"#, r#""version": 5"#);
+    let later = manifest.replace(r#""version": 5"#, r#""version": 6"#);
     fs::write(table.join("_manifest.json"), later).unwrap();
-    assert!(run(&[], 1).contains("its manifest has version 5"));
+    assert!(run(&[], 1).contains("its manifest has version 6"));
     fs::write(table.join("_manifest.json"), manifest).unwrap();
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));
 }
 
 #[test]
-fn a_shard_that_loses_all_images_loses_its_rows_with_permission() {
+fn a_shard_that_loses_all_images_loses_its_rows_only_with_prune() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     write_model_and_photos(home);
@@ -114,7 +115,7 @@ fn a_shard_that_loses_all_images_loses_its_rows_with_permission() {
     assert_eq!(run(&[]), [2 * images, 2 * images, 0, 0]);
     fs::write(home.join("set/1.tar"), empty).unwrap();
     assert_eq!(run(&[]), [2 * images, 0, 0, 0]);
-    assert_eq!(run(&["--allow-change", "size"]), [images, 0, 0, images]);
+    assert_eq!(run(&["--prune"]), [images, 0, 0, images]);
     assert_eq!(run(&[]), [images, 0, 0, 0]);
 }
 
@@ -223,7 +224,7 @@ fn a_list_keeps_its_results_while_its_store_is_down() {
     assert_eq!(counts(&text(&command.output().unwrap().stdout)), [100, 100, 0, 0]);
     drop(store);
     let output = command.env("RUST_LOG", "dlc_scheduler=debug").output().unwrap();
-    assert_eq!((output.status.code(), counts(&text(&output.stdout))), (Some(1), [100, 0, 0, 0]));
+    assert_eq!((output.status.code(), counts(&text(&output.stdout))), (Some(3), [100, 0, 0, 0]));
     let notices = text(&output.stderr);
     assert!(notices.contains("100 stale rows") && !notices.contains("computes"), "{notices}");
 }

@@ -99,7 +99,7 @@ pub fn measure_many_rows(dir: &Path) {
         fs::remove_file(share.join(name)).expect("remove the link");
     }
     write_shard("1.tar", SHARD_ROWS / 2);
-    let (second, seconds) = infer(&cluster, &command);
+    let (second, seconds) = infer(&cluster, &[&command[..], &["--prune"]].concat());
     assert_eq!([&second["computed"], &second["removed"]], [SHARD_ROWS / 2, SHARD_ROWS * 3 / 2]);
     println!("first run {first_seconds:.1} s; second run {seconds:.1} s");
     let peak = memory_kib(&cluster.nodes["n1"].child.id().to_string(), "VmHWM");

@@ -118,8 +118,7 @@ impl Rig {
     fn infer(&self, cluster: &Cluster, dataset: &Dataset) -> Value {
         let job = ["--json", "infer", "wide.onnx", &dataset.argument(), "--task", "embedding"];
         let mut command = dlc_command(cluster.nodes[COORDINATOR].addr, &cluster.dir, &job);
-        // In a small trial, a single shard is more than a tenth of the table.
-        command.args(["--out", &destination(), "--allow-change", "size"]);
+        command.args(["--out", &destination(), "--prune"]);
         minio::configure(&mut command, self.proxy.address(), SECRET_KEY);
         let output = command.output().expect("`dlc` starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

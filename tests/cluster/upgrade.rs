@@ -1,11 +1,12 @@
-//! Opens the data directory and the table of parts that the previous release has left in
+//! Opens the data directories and the tables that the previous release has left in
 //! `data/fixtures/formats`, and refuses older data. `src/FORMATS.md` says how to add the data of a
 //! new release.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
 
 use dlc_client::Client;
 use dlc_protocol::job::JobSpec;
@@ -17,6 +18,8 @@ use serde_json::{Value, json};
 use test_support::onnx::columns;
 use test_support::{Cluster, TIMEOUT, keyring, root, wait_until};
 
+/// Tables and jobs store the absolute paths of their datasets, so all archives belong here.
+const DIRECTORY: &str = "/tmp/dlc-formats";
 const NODE: &str = "n1";
 const IMAGES: u32 = 8;
 /// The number of the model's classes: one for each pixel column of an image.
@@ -27,13 +30,52 @@ fn image_name(number: u32) -> String {
     format!("{}/{number}.png", number % CLASSES)
 }
 
-fn start(dir: &Path) -> Cluster {
-    let mut cluster = Cluster::without_models(dir);
-    let tables = dir.join("tables");
-    fs::create_dir_all(&tables).unwrap();
-    cluster.start_with(NODE, &["--join", "--writable", tables.to_str().unwrap()]).unwrap();
-    cluster.wait_for_voters();
-    cluster
+/// The exclusive use of [`DIRECTORY`], which is empty at first and is removed at the end.
+struct Workspace {
+    _lock: File,
+}
+
+impl Workspace {
+    fn new() -> Workspace {
+        // Other tests may run in other processes. A lock on the parent leaves no file behind.
+        let lock = File::open(Path::new(DIRECTORY).parent().unwrap()).unwrap();
+        lock.lock().unwrap();
+        let _ = fs::remove_dir_all(DIRECTORY);
+        fs::create_dir(DIRECTORY).unwrap();
+        Workspace { _lock: lock }
+    }
+
+    fn with_archive(name: &str) -> Workspace {
+        let workspace = Workspace::new();
+        let archive = root().join(format!("data/fixtures/formats/{name}.tar.gz"));
+        workspace.tar(&["--extract", "--no-same-owner", "--file", archive.to_str().unwrap()]);
+        workspace
+    }
+
+    fn path(&self) -> &Path {
+        Path::new(DIRECTORY)
+    }
+
+    fn tar(&self, arguments: &[&str]) {
+        let status = Command::new("tar").current_dir(self.path()).args(arguments).status();
+        assert!(status.unwrap().success());
+    }
+
+    fn start(&self) -> Cluster {
+        let mut cluster = Cluster::without_models(self.path());
+        let [share, tables] = ["share", "tables"].map(|name| format!("{DIRECTORY}/{name}"));
+        fs::create_dir_all(&share).unwrap();
+        fs::create_dir_all(&tables).unwrap();
+        cluster.start_with(NODE, &["--join", "--share", &share, "--writable", &tables]).unwrap();
+        cluster.wait_for_voters();
+        cluster
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(DIRECTORY);
+    }
 }
 
 /// Runs a command line whose arguments have no spaces.
@@ -42,13 +84,15 @@ fn run(cluster: &Cluster, line: &str) -> Value {
     cluster.json(NODE, &Vec::from_iter(line.split(' ')))
 }
 
-fn write_inputs(dir: &Path) {
-    fs::write(dir.join("net.onnx"), columns(3, CLASSES.into())).unwrap();
+fn write_images(dataset: &Path) {
     for number in 0..IMAGES {
-        let path = dir.join("stripes").join(image_name(number));
+        let path = dataset.join(image_name(number));
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         let shade = |x| if x == number % CLASSES { 255 } else { number as u8 };
-        RgbImage::from_fn(CLASSES, CLASSES, |x, _| Rgb([shade(x); 3])).save(path).unwrap();
+        RgbImage::from_fn(CLASSES, CLASSES, |x, _| Rgb([shade(x); 3])).save(&path).unwrap();
+        // An archive keeps only whole seconds, and an image with another time counts as changed.
+        let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
+        File::open(path).unwrap().set_modified(time).unwrap();
     }
 }
 
@@ -78,20 +122,26 @@ fn leave_unfinished_job(mut cluster: Cluster) {
     fs::rename(hidden, replica).unwrap();
 }
 
-/// Creates what [`check`] expects. Some of it is in the snapshot, and some in later entries.
-fn populate(dir: &Path) {
-    write_inputs(dir);
-    let cluster = start(dir);
+/// Creates what the `check_` functions expect. Some of it is in the snapshot, and some in later
+/// entries.
+fn populate(workspace: &Workspace) {
+    let dir = workspace.path();
+    fs::write(dir.join("net.onnx"), columns(3, CLASSES.into())).unwrap();
+    write_images(&dir.join("stripes"));
+    write_images(&dir.join("share/stripes"));
+    let cluster = workspace.start();
     let put = |content: &str| {
         fs::write(dir.join("notes.txt"), content).unwrap();
         run(&cluster, "put notes.txt notes.txt");
     };
     put("first");
     run(&cluster, "upload_data stripes");
-    run(&cluster, "infer net.onnx stripes --top 2 --embeddings --out rows.jsonl");
+    run(&cluster, "infer net.onnx stripes --top 2 --embeddings");
+    run(&cluster, "wait 0");
+    run(&cluster, "results 0 rows.jsonl");
     force_snapshot(&cluster);
     put("second");
-    run(&cluster, "infer net stripes --out tables/stripes/");
+    run(&cluster, "infer net share/stripes --out tables/stripes/");
     leave_unfinished_job(cluster);
 }
 
@@ -104,17 +154,11 @@ fn check_files(cluster: &Cluster) {
     assert_eq!(run(cluster, "fsck")["corrupt"], 0);
 }
 
-fn check_jobs(cluster: &Cluster) {
+fn check_results(cluster: &Cluster) {
     run(cluster, "results 0 again.jsonl");
     let read = |name| fs::read_to_string(cluster.dir.join(name)).unwrap();
     assert_eq!(read("again.jsonl"), read("rows.jsonl"));
     assert_eq!(run(cluster, "evaluate 0")["correct"], IMAGES);
-
-    let rerun = run(cluster, "infer net stripes --out tables/stripes/");
-    assert_eq!(
-        [&rerun["job"], &rerun["rows"], &rerun["computed"]],
-        [&json!(3), &json!(IMAGES), &json!(0)]
-    );
 }
 
 fn check_job_resumes(cluster: &Cluster) {
@@ -127,32 +171,24 @@ fn check_job_resumes(cluster: &Cluster) {
     assert_eq!(run(cluster, "stats")["images_classified"], 1);
 }
 
-/// Replaces one image, so that the table needs a new part beside a part of the earlier release.
+/// Runs `infer` into a table, and returns the number of its rows and of the computed rows.
+#[track_caller]
+fn rerun(cluster: &Cluster, arguments: &str) -> Value {
+    let summary = run(cluster, &format!("infer net {arguments}"));
+    json!([summary["rows"], summary["computed"]])
+}
+
 fn check_table_continues(cluster: &Cluster) {
-    write_inputs(&cluster.dir);
-    RgbImage::new(CLASSES, CLASSES).save(cluster.dir.join("stripes").join(image_name(5))).unwrap();
-    run(cluster, "upload_data stripes");
-    let rerun = run(cluster, "infer net stripes --out tables/stripes/");
-    assert_eq!([&rerun["rows"], &rerun["computed"]], [IMAGES, 1]);
-}
+    let arguments = "share/stripes --out tables/stripes/";
+    assert_eq!(run(cluster, "evaluate 1")["correct"], IMAGES);
+    assert_eq!(rerun(cluster, arguments), json!([IMAGES, 0]));
 
-fn check(dir: &Path) {
-    let cluster = start(dir);
-    check_files(&cluster);
-    check_job_resumes(&cluster);
-    check_jobs(&cluster);
-    check_table_continues(&cluster);
-}
-
-fn tar(dir: &Path, arguments: &[&str]) {
-    assert!(Command::new("tar").current_dir(dir).args(arguments).status().unwrap().success());
-}
-
-fn unpack(release: &str) -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let archive = root().join(format!("data/fixtures/formats/{release}.tar.gz"));
-    tar(dir.path(), &["--extract", "--no-same-owner", "--file", archive.to_str().unwrap()]);
-    dir
+    // The table now needs a new part, and must rewrite the part that it has.
+    let image = cluster.dir.join("share/stripes").join(image_name(5));
+    RgbImage::new(CLASSES, CLASSES).save(image).unwrap();
+    assert_eq!(rerun(cluster, arguments), json!([IMAGES, 1]));
+    let evaluation = run(cluster, "evaluate tables/stripes/ --dataset share/stripes");
+    assert_eq!([&evaluation["labelled"], &evaluation["correct"]], [IMAGES, IMAGES - 1]);
 }
 
 /// Returns the content of every file below `dir`.
@@ -169,101 +205,89 @@ fn read_all(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Starts a node that must refuse its data directory and leave it unchanged. Returns its message.
-fn refusal_to_start(cluster: &Cluster) -> String {
-    let before = read_all(&cluster.dir.join(NODE));
+#[test]
+fn the_files_and_jobs_of_the_previous_release_are_usable() {
+    let workspace = Workspace::with_archive("0.4.0");
+    let cluster = workspace.start();
+    check_files(&cluster);
+    check_job_resumes(&cluster);
+    check_results(&cluster);
+}
+
+/// The archive of release 0.4 has no share, so that release has also written `0.4.0-tables`:
+///
+/// | job | dataset | table |
+/// |---|---|---|
+/// | 0, 1 | `share/stripes`, of which job 1 has missed an image | `stripes`, with `_removed/` |
+/// | 2 | `share/shards`, with `--keep txt` | `shards` |
+/// | 3 | `uploaded` | `uploaded` |
+/// | 4, paused | `share/many`, which has 100 images | `many` |
+/// | 5, paused | `uploaded` | `unfinished-upload` |
+#[test]
+fn the_tables_of_the_previous_release_are_continued() {
+    let workspace = Workspace::with_archive("0.4.0-tables");
+    let removed = workspace.path().join("tables/stripes/_removed");
+    let removed_before = read_all(&removed);
+    let cluster = workspace.start();
+
+    let finished = cluster.finished_queries(NODE)[4];
+    assert!((1..100).contains(&finished), "{finished}");
+    run(&cluster, "resume 4");
+    assert_eq!(run(&cluster, "wait 4")["rows"], 100);
+    assert_eq!(run(&cluster, "stats")["images_classified"], 100 - finished);
+    assert_eq!(run(&cluster, "evaluate tables/many/ --dataset share/many")["correct"], 100);
+
+    check_table_continues(&cluster);
+    assert!(read_all(&removed) == removed_before, "_removed/ has changed");
+    let arguments = "share/shards --keep txt --out tables/shards/";
+    assert_eq!(rerun(&cluster, arguments), json!([IMAGES, 0]));
+}
+
+#[test]
+fn the_table_of_an_upload_is_readable_but_not_continued() {
+    let workspace = Workspace::with_archive("0.4.0-tables");
+    let cluster = workspace.start();
+    assert_eq!(run(&cluster, "evaluate 3")["correct"], IMAGES);
+    assert_eq!(run(&cluster, "results 3 rows.csv")["rows"], IMAGES);
+
+    // The job may fail before it is resumed.
+    cluster.dlc(NODE, &["resume", "5"]);
+    for words in [&["wait", "5"][..], &["infer", "net", "uploaded", "--out", "tables/uploaded/"]] {
+        let refusal = cluster.refused(NODE, words);
+        assert!(refusal.contains("--share"), "{refusal}");
+    }
+}
+
+#[test]
+fn an_older_data_directory_is_refused_and_unchanged() {
+    let workspace = Workspace::with_archive("0.4.0");
+    let data = workspace.path().join(NODE);
+    fs::write(data.join("format"), "dlc data directory, format 20\n").unwrap();
+    let before = read_all(&data);
+    let cluster = Cluster::without_models(workspace.path());
     let output = cluster.node_command(NODE, &["--join"]).stdin(Stdio::null()).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert!(read_all(&cluster.dir.join(NODE)) == before, "the data directory has changed");
-    String::from_utf8(output.stderr).unwrap()
-}
-
-#[test]
-fn the_data_of_the_previous_release_is_usable() {
-    check(unpack("0.3.0").path());
-}
-
-#[test]
-fn a_data_directory_with_values_of_release_0_2_is_refused_and_unchanged() {
-    let dir = unpack("0.2.0");
-    let cluster = Cluster::without_models(dir.path());
-    let refusal = refusal_to_start(&cluster);
-    assert!(refusal.contains("each release up to 0.3"), "{refusal}");
-
-    // Release 0.3 claims a directory at its start, and leaves the old entries in the log.
-    fs::write(dir.path().join(NODE).join("format"), "dlc data directory, format 20\n").unwrap();
-    let refusal = refusal_to_start(&cluster);
-    assert!(refusal.contains("let it compact its log"), "{refusal}");
-
-    // Here release 0.3 has compacted the log, and has then deleted the results of job 2.
-    let dir = unpack("0.2.0-compacted-by-0.3.0");
-    let refusal = refusal_to_start(&Cluster::without_models(dir.path()));
-    assert!(refusal.contains("(jobs: 0, 1)") && refusal.contains("delete JOB.csv"), "{refusal}");
-}
-
-#[test]
-fn a_table_of_release_0_2_is_continued() {
-    let dir = unpack("0.2.0");
-    fs::remove_dir_all(dir.path().join(NODE)).unwrap();
-    write_inputs(dir.path());
-    let cluster = start(dir.path());
-    run(&cluster, "upload_data stripes");
-    let rerun = run(&cluster, "infer net.onnx stripes --out tables/stripes/");
-    assert_eq!([&rerun["rows"], &rerun["computed"]], [IMAGES, 0]);
-    check_table_continues(&cluster);
-}
-
-/// Release 0.3 has recorded no digest of a footer, so the writer must parse the footer.
-#[test]
-fn a_part_of_release_0_3_with_a_damaged_footer_is_computed_again() {
-    let dir = unpack("0.3.0");
-    fs::remove_dir_all(dir.path().join(NODE)).unwrap();
-    let mut files = read_all(&dir.path().join("tables/stripes")).into_iter();
-    let (part, mut content) = files.find(|(_, content)| content.starts_with(b"PAR1")).unwrap();
-    // The footer's length and the magic number stay intact.
-    let end = content.len() - 8;
-    content[end - 300..end].fill(0);
-    fs::write(part, content).unwrap();
-    write_inputs(dir.path());
-    let cluster = start(dir.path());
-    run(&cluster, "upload_data stripes");
-    let rerun = run(&cluster, "infer net.onnx stripes --out tables/stripes/");
-    assert_eq!([&rerun["rows"], &rerun["computed"]], [IMAGES, IMAGES]);
-}
-
-#[test]
-fn a_table_of_release_0_1_is_refused_and_unchanged() {
-    let dir = unpack("0.1.0");
-    fs::remove_dir_all(dir.path().join(NODE)).unwrap();
-    write_inputs(dir.path());
-    let cluster = start(dir.path());
-    run(&cluster, "upload_data stripes");
-    let table = dir.path().join("tables/stripes");
-    // A run that was killed has left no manifest.
-    for has_manifest in [true, false] {
-        if !has_manifest {
-            fs::remove_file(table.join("_manifest.json")).unwrap();
-        }
-        let before = read_all(&table);
-        let refusal =
-            cluster.refused(NODE, &["infer", "net.onnx", "stripes", "--out", "tables/stripes/"]);
-        assert!(refusal.contains("once with release 0.2"), "{refusal}");
-        assert!(read_all(&table) == before, "the table has changed");
-    }
+    let refusal = String::from_utf8(output.stderr).unwrap();
+    assert!(refusal.contains("release 0.3") && refusal.contains("--data-dir"), "{refusal}");
+    assert!(read_all(&data) == before, "the data directory has changed");
 }
 
 /// With `WRITE_FORMATS`, this also writes the archive of this version, unless that exists.
 #[test]
 fn the_data_of_this_version_is_usable() {
-    let dir = tempfile::tempdir().unwrap();
-    populate(dir.path());
+    let workspace = Workspace::new();
+    populate(&workspace);
     let archive = format!("data/fixtures/formats/{}.tar.gz", env!("CARGO_PKG_VERSION"));
     let archive = root().join(archive);
     if std::env::var_os("WRITE_FORMATS").is_some() && !archive.exists() {
         let options =
             ["--create", "--gzip", "--exclude=token", "--exclude=metrics-token", "--file"];
-        let files = [archive.to_str().unwrap(), NODE, "tables", "rows.jsonl"];
-        tar(dir.path(), &[&options[..], &files].concat());
+        let files = [archive.to_str().unwrap(), NODE, "share", "tables", "rows.jsonl"];
+        workspace.tar(&[&options[..], &files].concat());
     }
-    check(dir.path());
+    let cluster = workspace.start();
+    check_files(&cluster);
+    check_job_resumes(&cluster);
+    check_results(&cluster);
+    check_table_continues(&cluster);
 }

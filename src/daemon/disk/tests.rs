@@ -426,7 +426,7 @@ fn a_log_with_values_from_before_the_previous_release_is_refused_and_left_unchan
     };
     let snapshot = |version: u8| {
         let state = [b's', b'n', b'p', version].into();
-        let snapshot = Snapshot { index: Index(1), state, ..Snapshot::default() };
+        let snapshot = Snapshot { index: Index(1), term: Term(1), voters: Vec::new(), state };
         LogWrite { snapshot: Some(snapshot.into()), ..LogWrite::default() }
     };
     for write in [command(4), snapshot(4)] {

@@ -86,6 +86,7 @@ impl RowsSummary {
                 counted(*rows, "row")
             ));
         }
+        warnings.extend(summary.vanished_warning().map(|warning| warning.to_string()));
         RowsSummary {
             origin: Origin::Job(*job),
             model: Some(spec.model.name.to_string()),

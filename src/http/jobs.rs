@@ -16,6 +16,7 @@ use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::job::IdempotencyKey;
 use dlc_protocol::metrics::accuracy::Accuracy;
+use dlc_protocol::results::ResultSummary;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::address::normalize_root;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
@@ -354,9 +355,8 @@ impl Table<'_> {
         }
     }
 
-    /// Returns whether every input has a row.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.results.summary.is_complete
+    pub(crate) fn summary(&self) -> &ResultSummary {
+        &self.results.summary
     }
 
     /// Writes all rows, and returns the output. After an error, the table is incomplete.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+use dlc_protocol::results::ResultSummary;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
@@ -95,10 +96,13 @@ impl Response {
         self.head_with(&format!("Content-Length: {}", self.body.len()))
     }
 
-    /// Formats the head of a table that follows as a [`ChunkedBody`]. `is_complete` says whether
-    /// every input of the job has a row.
-    pub(crate) fn table_head(content_type: &'static str, is_complete: bool) -> String {
-        let headers = format!("Transfer-Encoding: chunked\r\nDlc-Complete: {is_complete}");
+    /// Formats the head of a table that follows as a [`ChunkedBody`]. `summary` is that of its job.
+    pub(crate) fn table_head(content_type: &'static str, summary: &ResultSummary) -> String {
+        let mut headers =
+            format!("Transfer-Encoding: chunked\r\nDlc-Complete: {}", summary.is_complete);
+        if let Some(warning) = summary.vanished_warning() {
+            headers += &format!("\r\nDlc-Warning: {warning}");
+        }
         Response::new(200, content_type, "").head_with(&headers)
     }
 

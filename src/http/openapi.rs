@@ -15,6 +15,7 @@ use serde_json::Value;
 pub(crate) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let routes = json::parse(include_bytes!("openapi.json"), JsonKind::Settings);
     let mut document: Value = routes.expect("the file is JSON");
+    document["info"]["version"] = env!("CARGO_PKG_VERSION").into();
     let mut settings = SchemaSettings::draft2020_12();
     settings.definitions_path = "/components/schemas".into();
     let mut generator = settings.into_generator();

@@ -143,7 +143,7 @@ impl Server {
             Ok(Answer::Table(table)) => match table.open(&mut self.client.clone()) {
                 Ok(table) => {
                     let mut output = StallLimited { stream, slot };
-                    let head = Response::table_head(table.content_type(), table.is_complete());
+                    let head = Response::table_head(table.content_type(), table.summary());
                     output.write_all(head.as_bytes())?;
                     return if is_head {
                         Ok(())

@@ -5,6 +5,8 @@
 //! The rows are in immutable parts. A part has rows in input order, but the parts of several
 //! workers interleave. The file `JOB.csv` holds the [`ResultSummary`], and is written last.
 
+use std::fmt;
+use std::num::NonZero;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use crate::encoding::stored::{Stored, StoredFormat};
 use crate::job::JobSpec;
 use crate::metrics::accuracy::Accuracy;
 use crate::outcome::{Outcome, RowBytes};
-use crate::parts::{Identity, PartsSummary, hash};
+use crate::parts::{Identity, PartsProgress, PartsSummary, hash};
 use crate::sdfs::UploadedFile;
 use crate::source::omissions::Tally;
 use crate::source::selection::Selection;
@@ -234,6 +236,48 @@ pub struct ResultSummary {
     pub skipped: u64,
     /// Whether every input has a row, as opposed to a job that was cancelled or has failed.
     pub is_complete: bool,
+}
+
+impl ResultSummary {
+    /// Returns the warning for readers of the job's table, if the job has left results of vanished
+    /// inputs in it.
+    pub fn vanished_warning(&self) -> Option<VanishedWarning> {
+        let progress = PartsProgress { table: self.table.clone(), ..PartsProgress::default() };
+        if progress.run()?.is_appending {
+            return None;
+        }
+        VanishedWarning::new(progress.vanished()?)
+    }
+}
+
+/// Tells the reader of a table that it has results whose inputs have vanished. A table with
+/// `--append` gets no such warning, because its purpose is to collect them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VanishedWarning(NonZero<u64>);
+
+impl VanishedWarning {
+    /// Returns the warning of `count` results, or `None` if there are none.
+    pub fn new(count: u64) -> Option<VanishedWarning> {
+        NonZero::new(count).map(VanishedWarning)
+    }
+
+    /// Returns the number of results whose inputs have vanished.
+    pub fn count(self) -> u64 {
+        self.0.get()
+    }
+}
+
+impl fmt::Display for VanishedWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count() {
+            1 => write!(f, "The table has 1 result whose input has vanished. To remove it")?,
+            count => write!(
+                f,
+                "The table has {count} results whose inputs have vanished. To remove them"
+            )?,
+        }
+        write!(f, ", run `infer` again with --prune.")
+    }
 }
 
 impl Stored for ResultSummary {

@@ -2,25 +2,22 @@
 //! machine or in a bucket.
 
 pub(crate) mod files;
+mod manifest;
 
 use std::io;
 use std::sync::Arc;
 
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::results::VanishedWarning;
 use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::source::listing::{ByteRange, FilePart, RelativePath};
 use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, PartIndex};
 use dlc_table::{ReadError, TableFile, TableFormat, TableReader};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use self::files::{OpenError, TableFiles};
-use crate::error::{FileError, SourceError};
+use crate::error::SourceError;
 use crate::store::Store;
-
-/// The maximum size of `_manifest.json`, in bytes.
-const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 
 /// A table of results cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -41,8 +38,6 @@ enum Fault {
     Read(#[from] ReadError),
     #[error("{0}: restore it, or delete it and run `infer` again")]
     Damaged(DamagedPart),
-    #[error("it is malformed: {0}")]
-    Manifest(serde_json::Error),
     #[error(
         "it has no Parquet files, and subdirectories are not searched: name the file or the \
          directory that `infer --out` wrote"
@@ -67,22 +62,10 @@ pub struct RecordedJob {
     pub is_unfinished: bool,
     /// Whether `--allow-change model` has continued the table.
     pub has_earlier_models: bool,
-}
-
-/// What a reader needs of `_manifest.json`.
-#[derive(Deserialize)]
-struct Manifest {
-    complete: bool,
-    rows: Option<u64>,
-    #[serde(default)]
-    options: ManifestOptions,
-    #[serde(default)]
-    earlier_models: Vec<IgnoredAny>,
-}
-
-#[derive(Default, Deserialize)]
-struct ManifestOptions {
-    threshold: Option<String>,
+    /// Whether a directory has parts, but no manifest that says whether they are all.
+    pub lacks_manifest: bool,
+    /// The warning of the results of vanished inputs that the last run has left.
+    pub vanished: Option<VanishedWarning>,
 }
 
 /// An open table of results. All its methods may block.
@@ -97,7 +80,7 @@ impl SavedTable {
     /// Lists the files of the table `name`, and verifies the digests of its parts.
     ///
     /// # Errors
-    /// The table is missing or inaccessible, has no files, or has a damaged part.
+    /// The table is missing or inaccessible, has no files, or has a damaged or missing part.
     pub fn open(name: &str) -> Result<SavedTable, SavedTableError> {
         let failed = |fault: Fault| SavedTableError { path: name.into(), fault: fault.into() };
         let files = TableFiles::open(name).map_err(|error| failed(error.into()))?;
@@ -114,7 +97,7 @@ impl SavedTable {
     /// Returns what the newest file and the manifest say about the table's job.
     ///
     /// # Errors
-    /// One of these files is unreadable or malformed.
+    /// The newest file is unreadable or malformed.
     pub fn recorded_job(&self) -> Result<RecordedJob, SavedTableError> {
         let metadata = self.newest().read(|reader| Ok(reader.metadata().clone()))?;
         let classes = metadata.get("dlc.labels");
@@ -126,26 +109,16 @@ impl SavedTable {
             is_unfinished: metadata.get("complete").is_some_and(|text| text == "false"),
             ..RecordedJob::default()
         };
-        let path = RelativePath(DestinationFile::Manifest.to_string().as_bytes().into());
-        if let Some(manifest) =
-            self.read_manifest(&path).map_err(|fault| self.error(&path, fault))?
-        {
-            job.threshold = manifest.options.threshold.and_then(|text| text.parse().ok());
-            job.rows = manifest.rows;
-            job.is_unfinished = !manifest.complete;
-            job.has_earlier_models = !manifest.earlier_models.is_empty();
-        }
+        let Some(manifest) = &self.files.manifest else {
+            job.lacks_manifest = self.files.is_directory && self.files.files.iter().any(is_part);
+            return Ok(job);
+        };
+        job.threshold = manifest.options.threshold.as_ref().and_then(|text| text.parse().ok());
+        job.rows = manifest.rows;
+        job.is_unfinished = !manifest.complete;
+        job.has_earlier_models = !manifest.earlier_models.is_empty();
+        job.vanished = VanishedWarning::new(manifest.vanished).filter(|_| !manifest.append);
         Ok(job)
-    }
-
-    fn read_manifest(&self, path: &RelativePath) -> Result<Option<Manifest>, Fault> {
-        if !self.files.is_directory {
-            return Ok(None);
-        }
-        match self.files.store.read_whole(path, MANIFEST_BYTES_MAX) {
-            Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => Ok(None),
-            content => json::parse(&content?, JsonKind::Table).map_err(Fault::Manifest),
-        }
     }
 
     /// Returns when the table was last written, in milliseconds since 1970. Returns `None` for a
@@ -207,9 +180,13 @@ impl SavedFile<'_> {
     }
 }
 
+fn is_part(file: &FilePart) -> bool {
+    matches!(DestinationFile::parse(&file.path.to_string()), Some(DestinationFile::Part(_)))
+}
+
 /// Checks the digest of `file` if it is a part, because its Parquet pages have no checksums.
 fn verify(store: &dyn Store, file: &FilePart) -> Result<(), Fault> {
-    if !matches!(DestinationFile::parse(&file.path.to_string()), Some(DestinationFile::Part(_))) {
+    if !is_part(file) {
         return Ok(());
     }
     match PartIndex::of_file(&store.read_whole(&file.path, PART_BYTES_MAX)?) {

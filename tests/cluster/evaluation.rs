@@ -133,6 +133,72 @@ fn the_report_reads_images_from_a_share() {
     assert_eq!(count_thumbnails(&cluster, "0"), 3);
 }
 
+/// Starts a node, and writes `tables/val/` for the dataset `val`, which has four correct images.
+fn start_with_table(dir: &Path) -> Cluster {
+    let example = |number: u32| Example {
+        file: format!("{number}.png"),
+        truth: "cat".into(),
+        predicted: Some(0),
+    };
+    write_model_and_dataset(dir, &["cat", "dog"], &Vec::from_iter((0..4).map(example)));
+    let [share, tables] = ["val", "tables"].map(|name| dir.join(name).display().to_string());
+    std::fs::create_dir(&tables).unwrap();
+    let mut cluster = Cluster::without_models(dir);
+    cluster.start_with("n1", &["--join", "--share", &share, "--writable", &tables]).unwrap();
+    cluster.wait_for_members(1);
+    cluster.ok("n1", &["infer", "bars.onnx", "val", "--out", "tables/val/"]);
+    cluster
+}
+
+#[test]
+fn only_the_parts_of_a_complete_manifest_are_evaluated() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start_with_table(dir.path());
+    let table = dir.path().join("tables/val");
+    let manifest = std::fs::read(table.join("_manifest.json")).unwrap();
+    let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
+    let part = manifest["parts"][0]["name"].as_str().unwrap();
+    let evaluate = ["evaluate", "tables/val/", "--dataset", "val"];
+
+    std::fs::copy(table.join(part), table.join("surplus.parquet")).unwrap();
+    assert_eq!(cluster.json("n1", &evaluate)["labelled"], 4);
+
+    std::fs::remove_file(table.join(part)).unwrap();
+    let refusal = cluster.refused("n1", &evaluate);
+    assert!(refusal.contains(part) && refusal.contains("restore"), "{refusal}");
+
+    std::fs::rename(table.join("surplus.parquet"), table.join(part)).unwrap();
+    std::fs::remove_file(table.join("_manifest.json")).unwrap();
+    let text = cluster.ok("n1", &evaluate);
+    assert!(text.contains("4 of 4") && text.contains("no _manifest.json"), "{text}");
+}
+
+#[test]
+fn each_reader_warns_of_vanished_inputs_unless_the_table_has_append() {
+    const WARNING: &str = "The table has 1 result whose input has vanished";
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = start_with_table(dir.path());
+    std::fs::remove_file(dir.path().join("val/3.png")).unwrap();
+    for (job, option) in [(1, ""), (2, " --append")] {
+        let is_expected = option.is_empty();
+        for line in [
+            format!("infer bars.onnx val --out tables/val/ --report {job}.html{option}"),
+            format!("evaluate {job}"),
+            "evaluate tables/val/ --dataset val".into(),
+            "evaluate tables/val/ --report table.html".into(),
+            format!("results {job} {job}.parquet"),
+            format!("get {job}.csv {job}.csv"),
+            format!("tail {job} 1"),
+        ] {
+            let output = cluster.dlc("n1", &Vec::from_iter(format!("--json {line}").split(' ')));
+            assert_eq!(output.status, 0, "{line}: {output:?}");
+            assert_eq!(output.stderr.contains(WARNING), is_expected, "{line}: {output:?}");
+        }
+        let report = std::fs::read_to_string(dir.path().join(format!("{job}.html"))).unwrap();
+        assert_eq!(report.contains(WARNING), is_expected);
+    }
+}
+
 #[test]
 fn absent_files_foreign_labels_and_twelve_bit_images_are_reported() {
     let dir = tempfile::tempdir().unwrap();

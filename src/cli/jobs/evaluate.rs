@@ -131,6 +131,10 @@ impl EvaluateArguments {
             }
             return Err(classification::explain_absence(summary).into());
         }
+        // The warnings are part of the text, but not of the JSON.
+        if caller.wants_json {
+            summary.warnings.iter().for_each(|warning| notice(warning));
+        }
         if is_detection {
             return detection::survey(rows, summary);
         }

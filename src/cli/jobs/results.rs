@@ -33,6 +33,7 @@ pub(crate) fn results(
     results.check_complete(if_incomplete)?;
     let output = path.open(results.rows.schema.clone())?;
     let is_complete = results.summary.is_complete;
+    warn_of_vanished(&results.rows);
     let written = output.write(results, caller)?;
     if !is_complete {
         warn_of_missing_rows(job);
@@ -91,10 +92,17 @@ fn warn_of_missing_rows(job: JobId) {
     ));
 }
 
+fn warn_of_vanished(rows: &Rows) {
+    if let Some(warning) = rows.vanished {
+        terminal::notice(&format!("warning: {warning}"));
+    }
+}
+
 /// Writes `rows` to the file `local`, and returns the file's `--json` object for `get`. `version`
 /// is 0 for an ended job, and `None` while the job runs.
 fn write_csv(rows: Rows, version: Option<u64>, local: &str) -> Result<Value, CommandError> {
     let target = AtomicFile::new(local)?;
+    warn_of_vanished(&rows);
     let file = HashedFile { file: target.create()?, hasher: blake3::Hasher::new() };
     let mut table =
         TableWriter::new(file, TableLayout::plain_csv(rows.schema.clone()), &rows.model);
@@ -133,6 +141,7 @@ pub(crate) fn tail(
     count: u32,
 ) -> Result<CommandOutput, CommandError> {
     let rows = jobs::rows_so_far(client, job)?;
+    warn_of_vanished(&rows);
     let schema = rows.schema.clone().scalars();
     let model = rows.model.clone();
     let rows = rows.last_rows(jobs::RowLimit::count(count as usize))?;

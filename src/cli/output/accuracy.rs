@@ -73,6 +73,9 @@ fn reread_score(client: &mut Client, info: &JobInfo, table: &PartsSummary) -> Op
     let mut job = StoredJob { client, summary: stored };
     let evaluation = classification::evaluate(&mut job, &summary).ok()??;
     classification::accuracy(&summary, &evaluation)?;
+    if let Some(warning) = stored.vanished_warning() {
+        notice(&format!("warning: the accuracy covers all rows. {warning}"));
+    }
     let unknown = classification::unknown_labels(&evaluation, &summary.classes);
     Some(Score {
         correct: evaluation.correct(),

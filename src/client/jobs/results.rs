@@ -83,6 +83,7 @@ pub fn results(client: &mut Client, job: JobId) -> Result<JobResults<'_>, Client
     }
     let mut rows = Rows::new(client, job, spec.model.clone(), &spec.output, parts)?;
     rows.location = Some(summary.location.clone());
+    rows.vanished = summary.vanished_warning();
     rows.expected = Some(summary.rows);
     Ok(JobResults { rows, summary })
 }

@@ -12,7 +12,7 @@ use dlc_model::postprocess::{self, embedding};
 use dlc_protocol::client::{NodeRequest, ReadRequest, Reply};
 use dlc_protocol::job::{JobSpec, OutputSpec};
 use dlc_protocol::model::{ModelKey, ModelRecord};
-use dlc_protocol::results::{FileLocation, Row, RowSpan};
+use dlc_protocol::results::{FileLocation, Row, RowSpan, VanishedWarning};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_table::Schema;
 
@@ -42,6 +42,8 @@ pub struct Rows<'a> {
     pub output: OutputSpec,
     /// Where the input images of the rows are, if that is known.
     pub location: Option<FileLocation>,
+    /// The warning that a reader must pass on, if some rows are results of vanished inputs.
+    pub vanished: Option<VanishedWarning>,
     /// The row count in the summary of an ended job, which is checked after the last row. `None`
     /// for a running job, and after that check.
     pub(super) expected: Option<u64>,
@@ -78,6 +80,7 @@ impl<'a> Rows<'a> {
             schema: postprocess::schema(output),
             output: output.clone(),
             location: None,
+            vanished: None,
             expected: None,
             holders: Vec::new(),
             stored: list_stored(client, job)?,

@@ -41,6 +41,8 @@ pub(super) struct Sample {
     positions: BTreeMap<String, usize>,
     /// For a job of embeddings, a text that says among which rows the neighbors were sought.
     search_scope: Option<String>,
+    /// The warning of results whose inputs have vanished, if the job's table has any.
+    warning: Option<String>,
 }
 
 impl Sample {
@@ -48,6 +50,7 @@ impl Sample {
         let rows = jobs::rows_so_far(client, job)?;
         let location = rows.location.clone();
         let final_count = rows.final_count();
+        let warning = rows.vanished.map(|warning| warning.to_string());
         let output = rows.output.clone();
         let limit = jobs::RowLimit::count(sample_size(&output)).within(SAMPLE_BYTES_MAX);
         let mut rows = rows.last_rows(limit)?;
@@ -71,7 +74,8 @@ impl Sample {
             tiles.push(tile);
         }
         let search_scope = search.map(|search| search.describe(coverage));
-        Ok(Sample { location, is_final: final_count.is_some(), tiles, positions, search_scope })
+        let is_final = final_count.is_some();
+        Ok(Sample { location, is_final, tiles, positions, search_scope, warning })
     }
 
     /// Returns whether the job's images were a temporary upload, which is gone.
@@ -103,6 +107,7 @@ impl Sample {
             "labels": self.count_labels(),
             "matches": matches.len(),
             "search_scope": self.search_scope,
+            "warning": self.warning,
             "rows": Vec::from_iter(rows),
         })
     }

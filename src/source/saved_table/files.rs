@@ -8,6 +8,7 @@ use dlc_protocol::source::address::{is_in_bucket, normalize_root};
 use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_table::TableFormat;
 
+use super::manifest::{Manifest, ManifestError};
 use crate::directory::Root;
 use crate::error::{FileError, RootError, ShareError, SourceError};
 use crate::glob::Glob;
@@ -27,6 +28,13 @@ pub(crate) enum OpenError {
     UnknownFormat,
     #[error("{0}: {1}")]
     File(RelativePath, SourceError),
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error(
+        "its manifest lists the part {0:?}, which is missing: restore that file, or run `infer` \
+         again to compute its rows"
+    )]
+    MissingPart(String),
 }
 
 /// The files of a table.
@@ -35,6 +43,7 @@ pub(crate) struct TableFiles {
     /// A single file, or the Parquet files of a directory with the oldest part first.
     pub(crate) files: Vec<FilePart>,
     pub(crate) is_directory: bool,
+    pub(super) manifest: Option<Manifest>,
 }
 
 impl TableFiles {
@@ -72,25 +81,42 @@ fn open_file(table: &str) -> Result<TableFiles, OpenError> {
         SourceError::File(FileError::Missing | FileError::ObjectMissing) => OpenError::Missing,
         cause => OpenError::File(path.clone(), cause),
     })?;
-    Ok(TableFiles { store, files: vec![FilePart::whole(path, stamp)], is_directory: false })
+    let files = vec![FilePart::whole(path, stamp)];
+    Ok(TableFiles { store, files, is_directory: false, manifest: None })
 }
 
+/// Finds the parts that a complete manifest lists, because a copy of a table may also have the
+/// parts of earlier runs. Without such a manifest, all Parquet files count.
 fn open_directory(table: &str) -> Result<TableFiles, OpenError> {
     let store = open_store(table)?;
     let glob = Glob::new("*.parquet").expect("a valid glob");
+    let entries = store.clone().list(None, Some(glob))?;
+    let manifest = Manifest::read(&*store)?;
+    let listed = manifest.as_ref().and_then(Manifest::part_names);
+    let mut missing = listed.clone().unwrap_or_default();
     let mut files = Vec::new();
-    for entry in store.clone().list(None, Some(glob))? {
+    for entry in entries {
         let Entry { path, kind } = entry?;
-        // Parquet readers ignore such names, for example `_removed/`.
+        // Parquet readers ignore such names.
         if path.as_path().as_os_str().as_bytes().starts_with(b"_") {
             continue;
         }
+        let name = path.to_string();
+        if listed.as_ref().is_some_and(|listed| !listed.contains(&name)) {
+            continue;
+        }
         match kind {
-            EntryKind::File(stamp) => files.push(FilePart::whole(path, stamp)),
+            EntryKind::File(stamp) => {
+                missing.remove(&name);
+                files.push(FilePart::whole(path, stamp));
+            }
             EntryKind::Failed(cause) => return Err(OpenError::File(path, cause.into())),
             EntryKind::Skipped(_) => {}
         }
     }
+    if let Some(name) = missing.pop_first() {
+        return Err(OpenError::MissingPart(name));
+    }
     files.sort();
-    Ok(TableFiles { store, files, is_directory: true })
+    Ok(TableFiles { store, files, is_directory: true, manifest })
 }

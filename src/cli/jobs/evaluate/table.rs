@@ -233,10 +233,17 @@ impl Census {
             ));
         } else if let Some(expected) = recorded.rows.filter(|expected| *expected != self.total()) {
             warnings.push(format!(
-                "The table has {rows}, but its last run left {}: a part was deleted or added.",
+                "The table has {rows}, but its last run left {}: a part was rewritten.",
                 counted(expected, "row")
             ));
         }
+        if recorded.lacks_manifest {
+            warnings.push(format!(
+                "The table may be incomplete, because it has no _manifest.json. Its {rows} may not \
+                 represent the dataset."
+            ));
+        }
+        warnings.extend(recorded.vanished.map(|warning| warning.to_string()));
         if recorded.has_earlier_models {
             warnings.push("The table may mix the rows of several models or settings.".into());
         }

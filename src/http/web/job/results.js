@@ -82,6 +82,8 @@ async function load() {
   if (result instanceof Error) return update($("matches"), result.message);
   update($("matches"), describeMatches(result, query.size > 0));
   $("expired").hidden = !result.images_expired;
+  $("rows-warning").hidden = !result.warning;
+  update($("rows-warning"), result.warning ?? "");
   renderLabels(result);
   renderTiles(job, result.rows);
 }

@@ -101,42 +101,42 @@ pub enum Failpoint {
     /// the guarantee P19 (every job ends, or says why not).
     OutageBlamedOnInputs,
     /// A writer publishes a part without checking that it still has the table lease. This violates
-    /// the guarantee P20 (one table).
+    /// the guarantee P20 (no result is lost).
     DeposedWriterPublishes,
     /// A writer renames a worker's part without checking that it still has the table lease. This
-    /// violates the guarantee P20 (one table).
+    /// violates the guarantee P20 (no result is lost).
     RenameAfterLeaseLost,
     /// A part is rewritten under its old name, so a reader that has listed it misses rows. This
-    /// violates the guarantee P20 (one table).
+    /// violates the guarantee P20 (no result is lost).
     PartOverwritten,
     /// A part without remaining rows is deleted before an empty version has superseded it. This
-    /// violates the guarantee P20 (one table).
+    /// violates the guarantee P20 (no result is lost).
     PartDeletedUnfenced,
     /// A rewritten part counts as newer than the parts that replace its rows. This violates the
-    /// guarantee P20 (one table).
+    /// guarantee P20 (no result is lost).
     RewrittenPartOutranks,
     /// A writer leaves the old version of a part that its predecessor has rewritten. This violates
-    /// the guarantee P20 (one table).
+    /// the guarantee P20 (no result is lost).
     SupersededPartKept,
     /// A part is committed a second time. This violates the guarantee P7 (exactly once).
     PartCommittedTwice,
     /// A job writes the manifest that marks its table as complete before all its rows are in parts.
-    /// This violates the guarantee P20 (one table).
+    /// This violates the guarantee P20 (no result is lost).
     ManifestBeforeParts,
     /// A rerun leaves an input's old row in the table beside its new row. This violates the
-    /// guarantee P20 (one table).
+    /// guarantee P20 (no result is lost).
     ReplacedRowKept,
     /// An input that cannot be read gets an error row in place of its result. This violates the
-    /// guarantee P20 (one table).
+    /// guarantee P20 (no result is lost).
     UnreadReplacesResult,
     /// `--prune` removes results although a path could not be listed. This violates the guarantee
-    /// P20 (one table).
+    /// P20 (no result is lost).
     UnreadPathIgnored,
     /// The results of vanished inputs are removed without `--prune`. This violates the guarantee
-    /// P20 (one table).
+    /// P20 (no result is lost).
     PrunedUnasked,
     /// A run with `--append` replaces the result of a changed input. This violates the guarantee
-    /// P20 (one table).
+    /// P20 (no result is lost).
     AppendReplacesResult,
     /// When a node of a replication chain fails, the downstream nodes get no more data and are
     /// never reported.

@@ -45,6 +45,7 @@ class CountingBucket(ThreadingHTTPServer):
         keys = sorted(key for key in self.objects if key.startswith(prefix) and key > after)
         page = keys[: int(query.get("max-keys", 1_000))]
         text = f"<IsTruncated>{str(page != keys).lower()}</IsTruncated>"
+        text += f"<KeyCount>{len(page)}</KeyCount>"
         if page != keys:
             text += f"<NextContinuationToken>{page[-1]}</NextContinuationToken>"
         for key in page:

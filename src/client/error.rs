@@ -145,12 +145,14 @@ impl From<&Refusal> for ErrorKind {
             | Refusal::Undecodable(_)
             | Refusal::NoColumns(_)
             | Refusal::NotWritable(_)
+            | Refusal::TableOfUpload(_)
             | Refusal::CoordinatorOnly => ErrorKind::InvalidInput,
             Refusal::NotFound(_)
             | Refusal::UnknownModel { .. }
             | Refusal::EmptyDataset { .. }
             | Refusal::NoInputs(_)
             | Refusal::NotShared(_)
+            | Refusal::RowsFreed { .. }
             | Refusal::UnknownJob(_) => ErrorKind::NotFound,
             Refusal::HasQuorum
             | Refusal::NotRebuilding

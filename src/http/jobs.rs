@@ -19,7 +19,7 @@ use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::address::normalize_root;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
-use dlc_protocol::types::{Digest, JobId, ModelName, NameError};
+use dlc_protocol::types::{Digest, JobId, ModelName};
 use dlc_table::{TableError, TableFormat, TableLayout, TableWriter};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -63,8 +63,8 @@ enum JobsError {
     InvalidOut,
     #[error(transparent)]
     Scheme(#[from] SchemeError),
-    #[error("limit cannot be used with out, whose table would lose all other rows: omit out")]
-    LimitedParts,
+    #[error(transparent)]
+    TableOption(TableOptionError),
     #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
     EmptyKey,
     #[error("below must be a number from 0 to 1")]
@@ -86,7 +86,7 @@ impl From<TableOptionError> for JobsError {
     fn from(error: TableOptionError) -> JobsError {
         match error {
             TableOptionError::NeedsTable(_) => JobsError::MissingOut,
-            TableOptionError::LimitedTable => JobsError::LimitedParts,
+            other => JobsError::TableOption(other),
         }
     }
 }
@@ -255,7 +255,6 @@ fn normalize_out(out: &str) -> Result<String, JobsError> {
 fn check_model_name(name: &str) -> Result<(), HttpError> {
     match ModelName::resolve(name) {
         Ok(_) if !registry::is_onnx_path(name) => Ok(()),
-        Err(error @ NameError::RetiredModel) => Err(ClientError::from(error).into()),
         _ => Err(JobsError::NotAModelName(name.into()).into()),
     }
 }
@@ -309,7 +308,9 @@ fn describe(summary @ JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "out": info.parts.as_ref().map(|(parts, _)| &parts.root),
         "unchanged": progress.map_or(0, |progress| progress.unchanged),
         "stale": info.run().map_or(0, |run| run.stale.total()),
+        "vanished": info.run().map_or(0, |run| run.vanished),
         "removed": info.run().map_or(0, |run| run.removed),
+        "prune_refusal": info.run().and_then(|run| run.prune_refusal.as_ref()),
     })
 }
 

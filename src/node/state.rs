@@ -204,7 +204,7 @@ impl ReplicatedState {
                     return Ok(ApplyOutcome::Deleted(versions.len() as u64));
                 }
                 if let Some(name) = names.first() {
-                    return Err(Refusal::NotFound(name.clone()));
+                    return Err(self.explain_missing(name));
                 }
             }
             CatalogCommand::Adopt(files) => {
@@ -259,6 +259,16 @@ impl ReplicatedState {
         }
     }
 
+    /// Returns the refusal of a request for the file `name`, which does not exist.
+    pub(crate) fn explain_missing(&self, name: &FileName) -> Refusal {
+        if let Some(job) = name.owner()
+            && let Some(moved_to) = self.jobs.job(job).and_then(|job| job.rows_moved_to.clone())
+        {
+            return Refusal::RowsFreed { job, moved_to };
+        }
+        Refusal::NotFound(name.clone())
+    }
+
     /// Returns the unfinished job that owns one of these files as its result file, if any.
     fn unfinished_owner(&self, names: &[FileName]) -> Option<JobId> {
         let mut jobs = names.iter().filter_map(FileName::job);
@@ -307,6 +317,10 @@ impl ReplicatedState {
                     // This fails only for a job that has all its rows, which ends anyway.
                     let _ = self.jobs.control(job, JobControl::Cancel);
                 }
+            }
+            JobCommand::FreeRows { job, moved_to } => {
+                self.apply_catalog(&CatalogCommand::Delete(vec![FileName::for_job_results(job)]))?;
+                self.jobs.record_freed_rows(job, moved_to);
             }
             JobCommand::Completed { job, at, summary } => self.complete(job, at, summary),
             JobCommand::Writer { job, generation, event } => {
@@ -404,25 +418,16 @@ impl ReplicatedState {
     }
 
     /// Applies an event of the writer of `job`, and deletes from SDFS the parts and pages that the
-    /// job no longer needs. Opening the table may remove unchanged files from the job's inputs, and
-    /// those files are unpinned.
+    /// job no longer needs.
     fn apply_writer_event(&mut self, job: JobId, generation: u32, event: &WriterEvent) {
         let parts = |jobs: &Jobs| -> BTreeSet<FileName> {
             let parts = jobs.job(job).into_iter().flat_map(|job| job.parts.values());
             let stored = parts.filter(|part| part.kind.is_in_sdfs());
             stored.map(|part| part.file.blob.name.clone()).collect()
         };
-        let pinned = |jobs: &Jobs| match event {
-            WriterEvent::Opened(_) => Vec::from_iter(jobs.pinned_blobs(job)),
-            _ => Vec::new(),
-        };
         let parts_before = parts(&self.jobs);
-        let pinned_before = pinned(&self.jobs);
         let finished_pages = self.jobs.apply_writer_event(job, generation, event);
         self.delete_pages(&finished_pages);
-        // Pinning comes first, because a deleted file vanishes with its last pin.
-        self.catalog.pin(&pinned(&self.jobs));
-        self.catalog.unpin(&pinned_before);
         let written = &parts_before - &parts(&self.jobs);
         self.catalog.apply(&CatalogCommand::Delete(written.into_iter().collect()));
     }
@@ -630,6 +635,25 @@ mod tests {
         state.apply_catalog(&result(51)).unwrap();
         let gone = Err(Refusal::NotFound(file));
         assert_eq!(state.apply_catalog(&delete), gone);
+    }
+
+    #[test]
+    fn freed_rows_leave_only_the_name_of_their_copy() {
+        let mut state = populated_state();
+        let job = submit(&mut state);
+        let file = FileName::for_job_results(job);
+        let free = JobCommand::FreeRows { job, moved_to: "/rows.csv".into() };
+        assert_eq!(state.apply_job(free.clone()), Err(Refusal::JobRunning(job)));
+        assert_eq!(state.explain_missing(&file), Refusal::NotFound(file.clone()));
+        end(&mut state, job);
+        state.apply_catalog(&put(file.as_str(), blob(1, 50), &[])).unwrap();
+        state.apply_catalog(&put(&format!("{file}/rows-0"), blob(1, 60), &[])).unwrap();
+
+        assert_eq!(state.apply_job(free), Ok(ApplyOutcome::Done));
+        let state = ReplicatedState::from_stored(&state.to_stored()).expect("it round-trips");
+        assert_eq!(state.catalog.records().count() as u64, FILES);
+        let freed = Refusal::RowsFreed { job, moved_to: "/rows.csv".into() };
+        assert_eq!(state.explain_missing(&file), freed);
     }
 
     #[test]

@@ -22,6 +22,10 @@ pub enum StorageError {
     /// The access will fail until someone changes the permissions or the configuration.
     #[error(transparent)]
     Denied(Cause),
+    /// The access can never succeed: the storage lacks the operation, is read-only or is gone, or
+    /// the path cannot be a directory.
+    #[error(transparent)]
+    Unusable(Cause),
     /// The disk is full, or a quota is reached.
     #[error(transparent)]
     Full(Cause),
@@ -32,12 +36,18 @@ pub enum StorageError {
     /// effect.
     #[error(transparent)]
     Unavailable(Cause),
+    /// A disk has reported an I/O error, which may concern only this file, or may pass.
+    #[error(transparent)]
+    Faulty(Cause),
 }
 
 impl StorageError {
     /// Returns whether the same access may succeed later, although nobody has repaired anything.
     pub fn is_transient(&self) -> bool {
-        matches!(self, StorageError::Throttled(_) | StorageError::Unavailable(_))
+        matches!(
+            self,
+            StorageError::Throttled(_) | StorageError::Unavailable(_) | StorageError::Faulty(_)
+        )
     }
 }
 
@@ -50,8 +60,8 @@ pub struct StoredFile {
     pub bytes: Option<u64>,
 }
 
-/// The entries of a destination, in any order. A listing goes on after a
-/// [transient](StorageError::is_transient) error, and may then repeat entries.
+/// The entries of a destination, in any order. A listing goes on after any error but
+/// [`StorageError::Unusable`], and may then repeat entries.
 pub type Listing = Box<dyn Iterator<Item = Result<StoredFile, StorageError>> + Send>;
 
 /// Work that [`Environment::run_concurrently`] may give to another thread.
@@ -77,6 +87,10 @@ pub trait Storage: Sync {
 
     /// Durably deletes a file, if it exists.
     fn delete(&self, file: DestinationFile) -> Result<(), StorageError>;
+
+    /// Returns a number that stays the same if the destination is deleted, but changes if its mount
+    /// is lost. Returns `None` if the storage cannot tell now.
+    fn identify_mount(&self) -> Option<u64>;
 
     /// Returns how many accesses may be in progress at once while the storage is healthy.
     fn concurrency(&self) -> usize;
@@ -130,10 +144,6 @@ pub trait Environment: Sync {
     /// # Errors
     /// The file is damaged, or has other columns.
     fn decode(&self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause>;
-
-    /// Returns whether `footer`, without the length and the magic number that follow it, is the
-    /// well-formed footer of a Parquet file with this many `rows`.
-    fn is_footer(&self, footer: &[u8], rows: u64) -> bool;
 
     /// Runs all `tasks`, in any order or at the same time, and returns when all have ended.
     fn run_concurrently(&self, tasks: Vec<Task<'_>>);

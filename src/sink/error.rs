@@ -4,6 +4,7 @@ use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::parts::{PartName, WriterActivity};
 
 use crate::environment::{Cause, StorageError};
+use crate::orders::WriterOrders;
 use crate::part::DamagedPart;
 
 /// Why a writer's step has failed. Each message can follow "cannot write to DESTINATION: ".
@@ -28,9 +29,9 @@ pub(crate) enum WriteError {
     )]
     UnknownVersion { found: u32, supported: u32 },
     #[error(
-        "release 0.1 has written it, and this release opens only the tables of 0.2 and later. \
-         Nothing was changed: run the same command once with release 0.2, which upgrades the table, \
-         or choose another directory for --out"
+        "release 0.3 or an earlier release has begun it, and this release continues only the tables \
+         that 0.4 or a later release has begun. Its rows are unchanged, and stay readable: continue \
+         it with release 0.4, or choose another directory for --out"
     )]
     Outdated,
     #[error(
@@ -80,6 +81,11 @@ pub(crate) enum WriteError {
          not deleted"
     )]
     LeaseMissing,
+    #[error(
+        "the table or its lease was deleted or moved while the job ran: run the same command again, \
+         which computes the rows that are missing there"
+    )]
+    Deleted,
     #[error("another writer has taken its lease")]
     Deposed,
     #[error(
@@ -87,12 +93,18 @@ pub(crate) enum WriteError {
          again to compute its rows"
     )]
     Damaged(PartName, DamagedPart),
+    /// The [`Session`](crate::writer::session::Session) turns this into [`WriteError::Storage`]
+    /// until it has ruled out an outage.
     #[error(
-        "{0} is damaged, and may hold results that this run cannot compute again. The table is \
-         unchanged: restore the part from a backup. Or delete it, and the next run computes the \
-         rows of those inputs that it can still read"
+        "{0} cannot be read ({1}): make it readable, restore it from a backup, or delete it, and \
+         run the command again to compute its rows"
     )]
-    Irreplaceable(PartName),
+    ReadFailed(PartName, StorageError),
+    #[error(
+        "it has --append, which never removes a result: omit --prune, or choose another directory \
+         for --out"
+    )]
+    PruneAppending,
     #[error(
         "some of its parts were deleted or changed while the job ran: run the command again to \
          compute their rows"
@@ -107,14 +119,32 @@ pub(crate) enum WriteError {
 }
 
 impl WriteError {
-    /// Returns whether the step that has failed can simply be repeated.
+    /// Attributes a failure to read to the part `name`, if the fault may lie with that one file.
+    pub(crate) fn in_part(self, name: PartName) -> WriteError {
+        match self {
+            WriteError::Storage(cause @ (StorageError::Denied(_) | StorageError::Faulty(_))) => {
+                WriteError::ReadFailed(name, cause)
+            }
+            other => other,
+        }
+    }
+
+    /// Returns whether the step that has failed may succeed later, although nobody has repaired
+    /// anything.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, WriteError::Storage(cause) if cause.is_transient())
     }
 
-    /// Returns the status that reports this error for the destination `root`. The variant decides
-    /// whether the write is retried or the job fails.
-    pub(crate) fn to_activity(&self, root: &str) -> WriterActivity {
+    /// nothing about the table's files.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        self.is_transient()
+            || matches!(self, WriteError::Storage(StorageError::Full(_) | StorageError::Denied(_)))
+    }
+
+    /// Returns the status that reports this error. The variant decides whether the write is retried
+    /// or the job fails.
+    pub(crate) fn to_activity(&self, orders: &WriterOrders) -> WriterActivity {
+        let root = &orders.parts.root;
         // The message is truncated, because some of it comes from untrusted files.
         let reason = format!("cannot write to {root}: {:.TEXT_MAX$}", self.to_string());
         match self {
@@ -125,13 +155,17 @@ impl WriteError {
                 ),
                 is_throttled: matches!(cause, StorageError::Throttled(_)),
             },
-            // Permissions and mounts differ between nodes, so another node may succeed.
-            WriteError::Storage(StorageError::Denied(_)) | WriteError::LeaseMissing => {
+            // Mounts and permissions differ between nodes, so another node may succeed.
+            WriteError::Storage(StorageError::Unusable(_)) => WriterActivity::Denied(reason),
+            // A job that has started has had the permission, so it waits for its return instead.
+            WriteError::Storage(StorageError::Denied(_)) if orders.first_epoch.is_none() => {
                 WriterActivity::Denied(reason)
             }
             // A deposed writer may have lost only a race with a stale predecessor. Its next attempt
             // shows whether it can take the table lease back.
-            WriteError::Storage(_) | WriteError::Deposed => WriterActivity::Failing(reason),
+            WriteError::Storage(_) | WriteError::Deposed | WriteError::LeaseMissing => {
+                WriterActivity::Failing(reason)
+            }
             // No retry and no other node would get further, so the job fails.
             WriteError::Foreign(_)
             | WriteError::ForeignManifest
@@ -145,8 +179,10 @@ impl WriteError {
             | WriteError::UnknownPart(_)
             | WriteError::Busy(_)
             | WriteError::TakenOver
+            | WriteError::Deleted
             | WriteError::Damaged(..)
-            | WriteError::Irreplaceable(_)
+            | WriteError::ReadFailed(..)
+            | WriteError::PruneAppending
             | WriteError::PartsChanged
             | WriteError::Encode(_)
             | WriteError::Decode(..) => WriterActivity::Refused(reason),

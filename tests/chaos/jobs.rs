@@ -10,7 +10,7 @@ use dlc_client::{jobs, registry};
 use dlc_model::postprocess::classification::prediction;
 use dlc_protocol::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{JobSpec, SinkSpec};
-use dlc_protocol::parts::TableChange;
+use dlc_protocol::parts::{PartsSpec, TableChange};
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::CatalogCommand;
 use dlc_protocol::types::{FileName, JobId};
@@ -134,7 +134,9 @@ impl<'a> Jobs<'a> {
         if running.iter().all(|job| job.parts.is_none()) {
             let list = &self.lists[self.run.now().millis() as usize % self.lists.len()];
             let root = self.run.dir.join("out/table").display().to_string();
-            self.submit(client, list, jobs::parts_sink(root, false, vec![TableChange::Dataset]))?;
+            let allowed_changes = vec![TableChange::Dataset];
+            let parts = PartsSpec { root, is_pruning: true, allowed_changes, ..PartsSpec::default() };
+            self.submit(client, list, jobs::parts_sink(parts))?;
         }
         Ok(())
     }

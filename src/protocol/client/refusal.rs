@@ -161,8 +161,8 @@ pub enum Refusal {
     NoInputs(PatternError),
     /// The dataset is an absolute path or an S3 address, but neither in a share nor in SDFS.
     #[error(
-        "no live node shares {0}: start the nodes that can read it with `--share {share}`, or store it \
-         with `upload_data`",
+        "no live node shares {0}: start the nodes that can read it with `--share {share}`. A job \
+         without --out DIR/ can also read a copy that you store with `upload_data`",
         share = if is_in_bucket(.0) { "s3://BUCKET/PREFIX" } else { "DIR" }
     )]
     NotShared(String),
@@ -199,6 +199,17 @@ pub enum Refusal {
     /// The result file of an unfinished job cannot be deleted.
     #[error("job {0} has not ended, so its result file is incomplete: `cancel {0}` ends it")]
     JobRunning(JobId),
+    /// The job's rows were [freed](crate::scheduler::JobCommand::FreeRows).
+    #[error(
+        "the rows of job {job} went to {moved_to}, so the cluster has freed them: use that copy, \
+         or run the job again"
+    )]
+    RowsFreed {
+        /// The job whose rows were asked for.
+        job: JobId,
+        /// Where the rows went.
+        moved_to: String,
+    },
     /// The job has all its rows, or was cancelled.
     #[error("job {0} has ended: its rows are final")]
     JobEnded(JobId),
@@ -264,6 +275,13 @@ pub enum Refusal {
         path = if is_in_bucket(.0) { "s3://BUCKET/PREFIX" } else { "DIR" }
     )]
     NotWritable(String),
+    /// A job with `--out DIR/` names this dataset, which is in SDFS.
+    #[error(
+        "--out DIR/ needs images that the nodes read in place, but {0} is uploaded: put the images \
+         in a directory or a bucket that the nodes have as `--share`, or write a single file with \
+         --out NAME.parquet"
+    )]
+    TableOfUpload(String),
     /// An unfinished job writes to the same destination, or to a directory above or below it.
     #[error(
         "job {job} is writing to {root}: `wait {job}` waits for it, and `cancel {job}` ends it. Or \

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::encoding::stored::since;
+use dlc_protocol::client::{JobStats, JobStatus};
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::metrics::stages::JobStages;
@@ -53,7 +53,7 @@ pub struct Job {
     /// Whether the job was cancelled or has failed. It then accepts no further rows.
     pub cancelled: bool,
     /// Why the job has failed.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
     /// The inputs. Their list is freed when the job ends.
     pub inputs: Inputs,
     /// Number of inputs. It grows while they are listed.
@@ -107,11 +107,12 @@ pub struct Job {
     pub held: BTreeMap<NodeId, HeldRows>,
     /// The cluster's uptime when this job or another job last began or resumed. The window of
     /// [`Job::recent_rate`] begins no earlier.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     rate_window_start: Duration,
     /// The arithmetic of each node.
-    #[serde(deserialize_with = "since::<4, _, _>")]
     pub choices: ArithmeticChoices,
+    /// Where the rows went, once they are [freed](dlc_protocol::scheduler::JobCommand::FreeRows).
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub rows_moved_to: Option<String>,
 }
 
 impl Job {
@@ -345,6 +346,7 @@ impl Job {
             task_times: TaskTimes::default(),
             stages: JobStages::default(),
             choices: ArithmeticChoices::default(),
+            rows_moved_to: None,
             largest_task: 0,
             throughput: SlidingWindowRate::default(),
         }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{DestinationFile, Opened, PartsSummary};
+use dlc_protocol::parts::{DestinationFile, Opened, PartName, PartsSummary};
 use dlc_protocol::types::Time;
 
+use crate::environment::StorageError;
 use crate::error::WriteError;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::storage::batches::Batches;
@@ -15,13 +16,16 @@ use crate::table::destination::{Destination, Editor};
 use crate::table::earlier::EarlierRows;
 use crate::table::manifest;
 use crate::table::table_lease::{TABLE_LEASE_TIME, TableLease};
-use crate::table::{common_columns, count_results};
+use crate::table::common_columns;
 use crate::writer::adoption::{Adopted, adopt};
 use crate::writer::closing::Closing;
 use crate::writer::opening::Opening;
 
 /// The pause after a part could not be read from SDFS.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A part counts as unreadable once it has failed before and after this many renewals of the table
+/// lease, which take about 30 s. An outage would stop the renewals too.
+const RENEWALS_BEFORE_UNREADABLE: u64 = 8;
 
 /// The result of one [`Session::step`].
 pub(crate) enum Progress {
@@ -38,17 +42,19 @@ pub(crate) enum Progress {
 
 enum Phase {
     Opening(Opening),
-    Appending(Arc<EarlierRows>),
+    Adopting,
     Closing(Closing),
 }
 
-/// The state of a writer while it holds one table lease. A step that fails transiently is repeated,
-/// and any other failure ends the session.
+/// The state of a writer while it holds one table lease. A step that fails is repeated if
+/// the error is [repeatable](WriteError::is_repeatable). Any other failure ends the session.
 pub(crate) struct Session {
     pub(crate) destination: Destination,
     phase: Phase,
     /// The progress to report once the queued changes are durable.
     pending_progress: Option<Progress>,
+    /// The part that has last had an I/O error, and the number of renewals at its first error.
+    faulty_part: Option<(PartName, u64)>,
 }
 
 impl Session {
@@ -57,6 +63,7 @@ impl Session {
             destination: Destination::new(lease),
             phase: Phase::Opening(Opening::new()),
             pending_progress: None,
+            faulty_part: None,
         }
     }
 
@@ -64,7 +71,7 @@ impl Session {
     /// opened or closed, and so takes no parts from workers.
     pub(crate) fn staging_epoch(&self) -> Option<u32> {
         match self.phase {
-            Phase::Appending(_) => Some(self.destination.lease.epoch),
+            Phase::Adopting => Some(self.destination.lease.epoch),
             Phase::Opening(_) | Phase::Closing(_) => None,
         }
     }
@@ -73,7 +80,7 @@ impl Session {
     pub(crate) fn parts_left(&self) -> usize {
         match &self.phase {
             Phase::Opening(opening) => opening.parts_left(),
-            Phase::Appending(_) => 0,
+            Phase::Adopting => 0,
             Phase::Closing(closing) => closing.parts_left(),
         }
     }
@@ -81,6 +88,34 @@ impl Session {
     /// Performs one queued file operation, or queues the next operations. `pending` are the parts
     /// of `orders` that this writer has neither added to the table nor found lost.
     pub(crate) fn step(
+        &mut self,
+        now: Time,
+        orders: &WriterOrders,
+        pending: &[&PendingPart],
+        batches: Batches,
+    ) -> Result<Progress, WriteError> {
+        match self.advance(now, orders, pending, batches) {
+            Err(WriteError::ReadFailed(name, cause)) if !self.is_to_blame(name, &cause, orders) => {
+                Err(WriteError::Storage(cause))
+            }
+            result => result,
+        }
+    }
+
+    /// Records that the part `name` cannot be read, and returns whether that is the fault of the
+    /// file, rather than of the storage or of this node.
+    fn is_to_blame(&mut self, name: PartName, cause: &StorageError, orders: &WriterOrders) -> bool {
+        if !cause.is_transient() {
+            // If another writer has opened the table, only this node may lack the permission.
+            return orders.first_epoch.is_none();
+        }
+        let renewals = self.destination.lease.record.renewals;
+        self.faulty_part.take_if(|(faulty, _)| *faulty != name);
+        let (_, first_renewals) = *self.faulty_part.get_or_insert((name, renewals));
+        renewals.wrapping_sub(first_renewals) >= RENEWALS_BEFORE_UNREADABLE
+    }
+
+    fn advance(
         &mut self,
         now: Time,
         orders: &WriterOrders,
@@ -108,25 +143,25 @@ impl Session {
         lease.record.is_confirmed |= orders.first_epoch.is_some();
         // The job may have ended while this node was cut off from the log. So the table lease is
         // left to expire while the writer waits for its confirmation.
-        let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Appending(_));
+        let is_waiting = !lease.record.is_confirmed && matches!(self.phase, Phase::Adopting);
         let renew_at = if is_waiting { now + TABLE_LEASE_TIME } else { lease.renew(now) };
         if !lease.is_idle() {
             return Ok(Progress::Renewing);
         }
         let mut editor = Editor { destination: &mut self.destination, orders, batches };
         match &mut self.phase {
-            Phase::Opening(opening) if opening.is_done() => return Ok(self.open()),
+            Phase::Opening(opening) if opening.is_done() => return Ok(self.open(orders)),
             Phase::Opening(opening) => opening.step(&mut editor)?,
-            Phase::Appending(earlier) => {
+            Phase::Adopting => {
                 plant_early_manifest(&mut editor, pending);
-                if let Some(adopted) = adopt(&mut editor, earlier, pending)? {
+                if let Some(adopted) = adopt(&mut editor, pending)? {
                     // Reported rows are final, so the report waits until the queued changes are
                     // made.
                     self.pending_progress = Some(Progress::Adopted(adopted));
                 } else if orders.goal != Goal::Collect {
                     // An abandoned job does not wait for unreadable parts: the next run computes
                     // their rows.
-                    self.phase = Phase::Closing(Closing::new(&mut editor));
+                    self.phase = Phase::Closing(Closing::new(&editor));
                 } else if pending.is_empty() {
                     return Ok(Progress::Idle(renew_at));
                 } else {
@@ -139,32 +174,21 @@ impl Session {
     }
 
     /// Ends the opening phase: indexes the rows of earlier runs, and begins to accept parts.
-    fn open(&mut self) -> Progress {
-        let Destination { lease, table, damaged, .. } = &mut self.destination;
+    fn open(&mut self, orders: &WriterOrders) -> Progress {
+        let lease = &self.destination.lease;
         let first_epoch = lease.record.first_epoch;
         // The run's own parts do not count, so that all of its writers report the same.
-        let parts = table.earlier(first_epoch);
-        // The baseline is the number of results against which the table's shrinking is measured. If
-        // no completed run has set it, use the current number, and save it, because a later writer
-        // may find fewer results.
-        let earlier_results = count_results(parts.clone());
-        if lease.record.settings.baseline_results.is_none() && earlier_results > 0 {
-            lease.record.settings.baseline_results = Some(earlier_results);
-            lease.save_record();
-        }
+        let parts = self.destination.earlier_parts();
         let opened = Opened {
             first_epoch,
             tag: lease.record.settings.tag(),
-            earlier_columns: common_columns(damaged.values().flatten().chain(parts)),
-            unchanged_files: Arc::default(),
-            retained_files: Vec::new(),
-            claimed: Vec::new(),
+            earlier_columns: common_columns(parts),
             earlier_format: lease.record.settings.dataset_format,
             root_index: lease.record.settings.roots().current,
-            replaced: Vec::new(),
+            ..Opened::default()
         };
-        let earlier = Arc::new(EarlierRows::new(table, damaged, &lease.record));
-        self.phase = Phase::Appending(earlier.clone());
+        let earlier = Arc::new(EarlierRows::new(&self.destination, orders.parts.is_pruning));
+        self.phase = Phase::Adopting;
         Progress::Opened(opened, earlier)
     }
 }

@@ -5,6 +5,10 @@ use super::pagination::PaginationError;
 use super::responses::is_full;
 use super::roles::RoleError;
 
+/// The error codes that no repetition of a request changes.
+const PERMANENT_CODES: [&str; 5] =
+    ["EntityTooLarge", "InvalidBucketName", "KeyTooLongError", "NoSuchBucket", "NotImplemented"];
+
 /// Why a request to the store has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum S3Error {
@@ -69,6 +73,12 @@ pub enum S3Error {
     /// The server at this endpoint reports success, but its response is not a valid S3 response.
     #[error("the server at {0} does not answer like an S3 store: check AWS_ENDPOINT_URL")]
     NotS3(String),
+    /// The store at this endpoint has not sent the requested range of an object.
+    #[error(
+        "the store at {0} answers a request for a range of an object with other bytes: use a \
+         store, and a proxy if any, that supports the header Range"
+    )]
+    OtherRange(String),
 }
 
 impl S3Error {
@@ -78,12 +88,23 @@ impl S3Error {
             S3Error::Unreachable { .. } | S3Error::Proxy { .. } => true,
             S3Error::Role { cause, .. } => cause.is_transient(),
             S3Error::Status { status, code, .. } => {
-                matches!(status, 408 | 429 | 500..) || code == "RequestTimeout"
+                matches!(status, 408 | 429 | 500..)
+                    || matches!(code.as_str(), "RequestTimeout" | "BadDigest")
             }
             S3Error::Certificate { .. }
             | S3Error::Config(_)
             | S3Error::Pagination(_)
-            | S3Error::NotS3(_) => false,
+            | S3Error::NotS3(_)
+            | S3Error::OtherRange(_) => false,
+        }
+    }
+
+    /// Returns whether neither time nor other rights would help: the bucket is gone, or the store
+    /// cannot do what was asked.
+    pub(crate) fn is_permanent(&self) -> bool {
+        match self {
+            S3Error::Status { status: 405 | 411 | 413 | 501, .. } | S3Error::Pagination(_) => true,
+            _ => self.code().is_some_and(|code| PERMANENT_CODES.contains(&code)),
         }
     }
 

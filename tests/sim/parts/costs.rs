@@ -18,7 +18,10 @@ const OVERHEAD: usize = 200;
 
 /// Runs a job over `files` in a cluster that is too large to merge any parts.
 fn run(storage: &MemoryStorage, id: u64, files: Vec<ListedFile>) -> Costs {
-    let mut coordinator = Coordinator::of_files(RunId(id), files);
+    finish(storage, Coordinator::of_files(RunId(id), files))
+}
+
+fn finish(storage: &MemoryStorage, mut coordinator: Coordinator) -> Costs {
     coordinator.orders.node_count = PARTS;
     let end = Run::new(coordinator).finish(storage);
     assert!(matches!(end, WriterActivity::Closed(Some(_))), "{end:?}");
@@ -67,7 +70,7 @@ fn a_part_with_a_large_index_is_opened_with_two_requests() {
 }
 
 #[test]
-fn deletions_rewrite_several_parts_at_once() {
+fn pruning_rewrites_several_parts_at_once() {
     let storage = MemoryStorage::new(CONCURRENCY);
     let mut files = loose_files();
     run(&storage, 1, files.clone());
@@ -76,8 +79,12 @@ fn deletions_rewrite_several_parts_at_once() {
         files.remove(part * PART_ROWS);
     }
     let rewritten = PARTS / 4;
-    let costs = run(&storage, 2, files);
-    assert_eq!((storage.rows().len(), storage.removed_rows().len()), (ROWS - rewritten, rewritten));
+    // The results of vanished inputs are counted without decoding any part.
+    assert_eq!(run(&storage, 2, files.clone()).part_reads, OPENING_READS);
+    assert_eq!(storage.rows().len(), ROWS);
+
+    let costs = finish(&storage, Coordinator::of_files(RunId(3), files).pruning());
+    assert_eq!(storage.rows().len(), ROWS - rewritten);
     assert_eq!(costs.part_reads, OPENING_READS + rewritten);
     // Eight parts are rewritten together, which takes about 15 batches.
     assert!(costs.batches <= 20 * rewritten / 8, "{costs:?}");

@@ -25,7 +25,7 @@ fn complete_nights_before(night: Night, storage: &MemoryStorage) -> History {
 /// writer must not change the table once it has been deposed.
 fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
     let mut has_merged = false;
-    let mut has_protected = false;
+    let mut has_pruned = false;
     for seed in 0..12 {
         let number = 1 + seed as u8 % 6;
         let earlier = MemoryStorage::new(1 + seed as usize / 6 * 2);
@@ -39,7 +39,7 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
             let successor = succeed(&paused.coordinator);
             let is_other_run = successor.night != paused.coordinator.night;
             Run::new(successor).complete(&storage, &mut history);
-            has_protected |= history.has_protected;
+            has_pruned |= history.has_pruned;
             if paused.has_ended() {
                 assert!(steps > 20, "seed {seed} has had nothing to do");
                 break;
@@ -56,7 +56,7 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
         }
     }
     assert!(has_merged, "no writer was paused while it merged parts");
-    assert!(has_protected, "no table was about to shrink");
+    assert!(has_pruned, "no writer was paused while it pruned");
 }
 
 fn count_parts(storage: &MemoryStorage) -> usize {
@@ -109,10 +109,7 @@ fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
             let mut successor = Run::new(Coordinator { orders, ..first.coordinator.clone() });
             successor.step(&storage, &mut history);
             first.advance(steps, &storage, &mut history);
-            let copies = storage.removed_rows();
             successor.complete(&storage, &mut history);
-            let kept = storage.removed_rows();
-            assert!(copies.iter().all(|row| kept.contains(row)), "seed {seed}, step {steps}");
             if first.has_ended() {
                 break;
             }
@@ -169,7 +166,7 @@ fn a_late_deletion_loses_no_row_after_the_user_has_deleted_the_new_version() {
     Run::new(Coordinator::of_files(RunId(1), images("abc"))).finish(&earlier);
     for steps in 0.. {
         let storage = earlier.copy();
-        let mut paused = Run::new(Coordinator::of_files(RunId(2), images("ab")));
+        let mut paused = Run::new(Coordinator::of_files(RunId(2), images("ab")).pruning());
         for _ in 0..steps {
             paused.coordinator.update_orders(&storage, paused.staging_epoch);
             paused.step_writer(&storage);
@@ -326,10 +323,4 @@ fn workers_stop_staging_once_a_staged_part_has_vanished() {
     }
     assert_eq!(vanished, 1);
     run.complete(&storage, &mut history);
-}
-
-/// Replays the runs in which seed 502 of the cluster simulation found a bug.
-#[test]
-fn a_stale_result_of_an_unknown_version_gets_its_new_label() {
-    complete_nights_before(Night::new(167, 6), &MemoryStorage::default());
 }

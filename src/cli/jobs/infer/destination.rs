@@ -125,12 +125,13 @@ pub(super) fn wait_for_parts(
         report.write_job(client, job)?;
     }
     let errors = ended.stats.errors;
-    let mut verdict = wait::check_stale(&ended, out);
+    let mut verdict = wait::check_table(&ended, out);
     if verdict.is_ok() && errors > 0 {
         verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
     }
     let mut text = summary::of_parts(&ended, out, seconds);
     add_accuracy(client, &ended, &mut text, &mut json);
+    text += &summary::name_listers(&ended);
     if caller.node == NodeKind::Lasting {
         text += &summary::locate_table(&ended);
     }

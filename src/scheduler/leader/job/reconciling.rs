@@ -16,7 +16,6 @@ use crate::leader::fairness::FairShare;
 use crate::leader::input_kind::InputKind;
 use crate::leader::leases::Stealing;
 use crate::leader::nodes::{Nodes, WorkerRecord};
-use crate::leader::output::unlogged_opening;
 use crate::leader::readers::Readers;
 
 /// A node keeps its lease for this long while it reloads its model.
@@ -30,8 +29,7 @@ impl ActiveJob {
         let needed_page = self.discovery.needed_page(ctx, self.grants().leasable().count());
         self.output.plan_losses(ctx, needed_page);
         self.discovery.plan_load(ctx, needed_page);
-        let opened = self.discovery.plan_opening(ctx, unlogged_opening(ctx.job, ctx.nodes));
-        self.output.plan(ctx, self.discovery.pages(), &self.leases, opened);
+        self.output.plan(ctx, self.discovery.pages(), &self.leases);
         self.discovery.plan_listing(ctx, &self.source);
         if self.is_cancelled() {
             return;
@@ -48,6 +46,8 @@ impl ActiveJob {
 
     /// Expires, grants and moves leases. Files are leased together with a task instead.
     fn plan_leases(&mut self, ctx: &mut Context, behind: Option<&FairShare>) {
+        let failures = ctx.nodes.load_failures(&self.settings.model);
+        self.failed_loaders.extend(failures.map(|(node, _)| node.clone()));
         let readers = self.readers(ctx.nodes);
         self.expire_leases(ctx);
         if self.retries.poll_round(ctx, self.leases.failed()) {

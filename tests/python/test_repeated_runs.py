@@ -137,8 +137,9 @@ def forbids_pruning(dataset, expected):
 class Nights(stateful.RuleBasedStateMachine):
     runs = Counter()
 
-    def __init__(self, kind):
+    def __init__(self, kind, append):
         super().__init__()
+        self.append = append
         self.dataset = Dataset(kind)
         shutil.rmtree(TABLE, ignore_errors=True)
         # After an interrupted run: the rows before it, and those that it would have left. The table
@@ -152,13 +153,11 @@ class Nights(stateful.RuleBasedStateMachine):
     @stateful.initialize(
         first=st.lists(records, min_size=4, max_size=9),
         large_groups=st.lists(groups, max_size=2),
-        append=st.integers(0, 2),
         is_nested=st.booleans(),
     )
-    def begin(self, first, large_groups, append, is_nested):
+    def begin(self, first, large_groups, is_nested):
         self.dataset.records = first
         self.dataset.is_nested = is_nested
-        self.append = append == 2
         self.run([("fill", group) for group in large_groups], prune=False)
 
     def rows(self):
@@ -379,11 +378,12 @@ def stop(process, how):
         lease.write_text(lease.read_text().replace('"is_released":false', '"is_released":true'))
 
 
+@pytest.mark.parametrize("mode", ["update", "append"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_table_follows_its_dataset(kind):
+def test_the_table_follows_its_dataset(kind, mode):
     write_number_model()
     examples, steps = (5, 16) if MINUTES else (3, 5)
     Nights.runs.clear()
-    for sample in samples(tests=len(KINDS), max_examples=examples, stateful_step_count=steps):
-        stateful.run_state_machine_as_test(lambda: Nights(kind), settings=sample)
-    print(kind, dict(Nights.runs))
+    for sample in samples(tests=2 * len(KINDS), max_examples=examples, stateful_step_count=steps):
+        stateful.run_state_machine_as_test(lambda: Nights(kind, mode == "append"), settings=sample)
+    print(kind, mode, dict(Nights.runs))

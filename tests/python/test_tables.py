@@ -149,7 +149,8 @@ def test_a_missing_mount_stops_pruning_but_not_the_run(fault):
 def test_an_empty_dataset_fails_and_prunes_nothing():
     write_images("images", 1)
     run("images")
-    Path("images/0.png").rename("images/0.txt")
+    Path("images/0.png").unlink()
+    Path("images/README").write_text("The disk is not mounted.")
     run("images", "--prune", status=1)
     assert numbers() == [1]
 

@@ -198,12 +198,12 @@ pub struct RunSummary {
     pub vanished: u64,
     /// Whether the table has `--append`, so that it is meant to have results of vanished inputs.
     pub is_appending: bool,
-    /// The number of parts that the manifest had listed, and that were missing.
+    /// A count of release 0.4, which keeps the layout of its summaries. Nothing reads it.
     #[serde(default)]
-    pub missing_part_count: u64,
-    /// The first [`NAMES_MAX`](RunSummary::NAMES_MAX) of the missing parts.
+    pub retired: u64,
+    /// The parts that the manifest had listed, and that were missing.
     #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
-    pub missing_parts: Vec<String>,
+    pub missing_parts: MissingParts,
     /// The first [`NAMES_MAX`](RunSummary::NAMES_MAX) files or shards that were not computed for the
     /// reason [`CHANGED_INPUT`]. `stale` counts their results.
     #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
@@ -211,6 +211,15 @@ pub struct RunSummary {
     /// Why `--prune` has removed nothing, as a phrase that can follow "because".
     #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
     pub prune_refusal: Option<String>,
+}
+
+/// The parts that a complete manifest lists, and that its table lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingParts {
+    /// The number of these parts.
+    pub count: u64,
+    /// The first [`RunSummary::NAMES_MAX`] of their names.
+    pub names: Vec<String>,
 }
 
 /// Why a run with `--append` does not compute a file or a shard that has results.
@@ -275,12 +284,6 @@ pub struct PartsProgress {
 }
 
 impl PartsProgress {
-    /// Returns the number of results whose inputs have vanished, or `None` unless the run has
-    /// completed.
-    pub fn vanished(&self) -> Option<u64> {
-        Some(self.run()?.vanished)
-    }
-
     /// Returns what the run has done, once it has completed.
     pub fn run(&self) -> Option<&RunSummary> {
         self.table.as_ref()?.run.as_deref()

@@ -135,6 +135,7 @@ impl WriteError {
         matches!(self, WriteError::Storage(cause) if cause.is_transient())
     }
 
+    /// Returns whether the step that has failed can simply be repeated, because the error says
     /// nothing about the table's files.
     pub(crate) fn is_repeatable(&self) -> bool {
         self.is_transient()

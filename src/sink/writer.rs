@@ -2,7 +2,7 @@
 //!
 //! | if a step fails because | the writer |
 //! |---|---|
-//! | the storage is slow, down or full, or has withdrawn a permission | repeats the step after a pause, with fewer accesses at once, and under the same [table lease](crate::table::table_lease) |
+//! | the storage is slow, down or full, or withdraws a permission during the job | repeats the step after a pause, with fewer accesses at once, and under the same [table lease](crate::table::table_lease) |
 //! | a file has vanished or appeared | drops what it knows, and acquires the next table lease, as a successor would |
 //! | this node or this job can never write there | ends |
 //!

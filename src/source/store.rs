@@ -185,6 +185,8 @@ impl Skip {
     pub(crate) fn identity_kind(&self) -> Option<IdentityKind> {
         match self {
             Skip::EmptyDirectory => Some(IdentityKind::EmptyDirectory),
+            // No run has ever read an input there.
+            Skip::Unusable(FileError::NotRegular | FileError::DotsInKey) => None,
             Skip::BrokenLink | Skip::Unusable(_) => Some(IdentityKind::Unusable),
             _ => None,
         }

@@ -186,11 +186,11 @@ pub(crate) fn describe(ended: &JobSummary) -> Value {
         json["unchanged"] = json!(progress.unchanged);
         json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
         json["removed"] = json!(run.map_or(0, |run| run.removed));
-        json["vanished"] = json!(progress.vanished());
+        json["vanished"] = json!(run.map(|run| run.vanished));
         json["append"] = json!(run.is_some_and(|run| run.is_appending));
         json["prune_refusal"] = json!(run.and_then(|run| run.prune_refusal.as_ref()));
         json["changed"] = json!(run.map_or(&[][..], |run| &run.changed));
-        json["missing_parts"] = json!(run.map_or(&[][..], |run| &run.missing_parts));
+        json["missing_parts"] = json!(run.map_or(&[][..], |run| &run.missing_parts.names));
         json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
     }
     json
@@ -285,14 +285,14 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
             lines.extend(run.stale.groups().into_iter().map(|group| line(group, &group.cause)));
         }
         // The Python package warns of missing parts itself.
-        if run.missing_part_count > 0 && !parent::is_program() {
+        if run.missing_parts.count > 0 && !parent::is_program() {
             lines.push(format!(
                 "{} had lost {} of its manifest, so the inputs that the dataset still has were \
                  computed again:",
                 parts.root,
-                counted(run.missing_part_count, "part"),
+                counted(run.missing_parts.count, "part"),
             ));
-            lines.extend(run.missing_parts.iter().map(|name| format!("  {name}")));
+            lines.extend(run.missing_parts.names.iter().map(|name| format!("  {name}")));
         }
     }
     if skipped.total() > 0 {

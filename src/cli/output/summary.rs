@@ -62,7 +62,7 @@ pub(crate) fn of_parts(
     for (count, state) in [
         (Some(progress.unchanged), "unchanged"),
         (run.map(|run| run.stale.total()), "stale"),
-        (progress.vanished(), if is_appending { "kept by --append" } else { "vanished" }),
+        (run.map(|run| run.vanished), if is_appending { "kept by --append" } else { "vanished" }),
     ] {
         if let Some(count @ 1..) = count {
             counts.push(format!("{} {state}", HumanCount(count)));

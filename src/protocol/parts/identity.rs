@@ -58,11 +58,11 @@ pub enum IdentityKind {
     /// An expansion of the dataset's pattern that matches no file, such as `7-*.tar` from
     /// `{0..9}-*.tar`. Earlier results whose paths start with its literal prefix stay in the table.
     Missing,
-    /// A skipped entry that may hide inputs, such as a broken link. It is like `Unread`, but never
-    /// keeps an error row.
+    /// A skipped entry that may hide inputs, such as a broken link. It is like `Unread`, but a
+    /// completed run leaves no error row for it.
     Unusable,
-    /// A directory without entries, which may lack its mount. It matters only to `--prune`, and
-    /// never keeps an error row.
+    /// A directory without entries, which may lack its mount. It matters only to `--prune`, and a
+    /// completed run leaves no error row for it.
     EmptyDirectory,
 }
 

@@ -167,8 +167,8 @@ impl Job {
                     self.error_causes = run.errors.clone();
                 }
                 self.drop_unwritten_rows();
-                // The job fails if its dataset is empty or entirely unreadable, even though the
-                // table may still have the results of earlier runs.
+                // The job fails if its dataset is empty, even though the table may still have the
+                // results of earlier runs.
                 if !self.cancelled {
                     self.failure = table.as_ref().and_then(PartsSummary::failure);
                     self.cancelled = self.failure.is_some();

@@ -45,7 +45,7 @@ pub(crate) struct Removal {
     /// The rewrites that the scan has not reached, oldest part first.
     waiting: VecDeque<Rewrite>,
     /// The parts of the current batch whose rows are not read yet.
-    unread: VecDeque<Rewrite>,
+    selected: VecDeque<Rewrite>,
     /// The other parts of the current batch, with their rows.
     read: Vec<(Rewrite, Vec<Row>)>,
     /// The schema that all parts get, or `None` if each part keeps its schema.
@@ -89,11 +89,11 @@ impl Removal {
                 waiting.push_back(Rewrite { name, leaving, needs_rows });
             }
         }
-        Removal { waiting, unread: VecDeque::new(), read: Vec::new(), schema }
+        Removal { waiting, selected: VecDeque::new(), read: Vec::new(), schema }
     }
 
     pub(crate) fn parts_left(&self) -> usize {
-        self.waiting.len() + self.unread.len()
+        self.waiting.len() + self.selected.len()
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -102,13 +102,13 @@ impl Removal {
 
     /// Reads one batch of parts, and queues their rewriting.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
-        if self.unread.is_empty() {
+        if self.selected.is_empty() {
             self.select_batch(editor);
         }
-        editor.batches.run(&mut self.unread, &mut self.read, |rewrite| {
+        editor.batches.run(&mut self.selected, &mut self.read, |rewrite| {
             if rewrite.needs_rows { editor.read_rows(rewrite.name) } else { Ok(Vec::new()) }
         })?;
-        if !self.unread.is_empty() {
+        if !self.selected.is_empty() {
             return Ok(());
         }
         let mut parts = Vec::new();
@@ -120,11 +120,11 @@ impl Removal {
         editor.rewrite(parts, self.schema.as_ref())
     }
 
-    /// Moves the oldest parts that must change to `unread`.
+    /// Moves the oldest parts that must change to `selected`.
     fn select_batch(&mut self, editor: &Editor) {
         let mut decoded = 0;
         let mut row_bytes = 0;
-        while self.unread.len() < editor.batches.size_max()
+        while self.selected.len() < editor.batches.size_max()
             && decoded < DECODED_PARTS_MAX
             && row_bytes < BATCH_ROW_BYTES
             && let Some(rewrite) = self.waiting.pop_front()
@@ -133,7 +133,7 @@ impl Removal {
                 decoded += 1;
                 row_bytes += u64::from(editor.destination.table.part(rewrite.name).index.row_bytes);
             }
-            self.unread.push_back(rewrite);
+            self.selected.push_back(rewrite);
         }
     }
 }

@@ -32,7 +32,7 @@ struct Record {
 #[derive(Default)]
 struct ChangedShard {
     /// The positions of the parts that have rows of the shard, and are not read yet.
-    unread_parts: BTreeSet<usize>,
+    pending_parts: BTreeSet<usize>,
     records: Vec<Record>,
 }
 
@@ -62,11 +62,11 @@ impl RevisionMatching {
         // An old part is read close to the new parts that have the same shards, which bounds the
         // number of names in memory.
         let mut ordered = Vec::from_iter(&shards);
-        ordered.sort_by_key(|(_, shard)| shard.unread_parts.first());
+        ordered.sort_by_key(|(_, shard)| shard.pending_parts.first());
         let mut involved = BTreeMap::new();
         let mut files = Vec::new();
         for (id, shard) in ordered {
-            for &position in &shard.unread_parts {
+            for &position in &shard.pending_parts {
                 let file = parts[position].file;
                 let part = involved.entry(file.name).or_insert_with(|| {
                     files.push(file);
@@ -93,8 +93,8 @@ impl RevisionMatching {
             self.add_records(part.position, &index);
             for id in part.shards {
                 let shard = self.shards.get_mut(&id).expect("the shard waits for this part");
-                shard.unread_parts.remove(&part.position);
-                if shard.unread_parts.is_empty() {
+                shard.pending_parts.remove(&part.position);
+                if shard.pending_parts.is_empty() {
                     replaced.extend(find_replaced(std::mem::take(&mut shard.records)));
                 }
             }
@@ -134,7 +134,7 @@ fn find_changed_shards(parts: &[&Part]) -> BTreeMap<ShardId, ChangedShard> {
     for (position, part) in parts.iter().enumerate() {
         for id in part.index.spans.iter().filter_map(|span| span.shard()) {
             if let Some(shard) = changed.get_mut(&id) {
-                shard.unread_parts.insert(position);
+                shard.pending_parts.insert(position);
             }
         }
     }

@@ -82,8 +82,7 @@ impl Survey {
                 computed: completion.rows,
                 unchanged: completion.unchanged,
                 is_appending: record.settings.append,
-                missing_part_count: record.missing_parts.count,
-                missing_parts: record.missing_parts.names.clone(),
+                missing_parts: record.missing_parts.clone(),
                 ..RunSummary::default()
             },
         };

@@ -14,8 +14,7 @@ const SHARD_DEPTH_MAX: usize = 64;
 
 /// The roots to which the column `file` of a table is relative.
 pub(crate) struct Roots {
-    /// The path of each root, with a trailing slash. A dataset that is a pattern of SDFS file names
-    /// has no directory, so its path is empty.
+    /// The path of each root, with a trailing slash.
     prefixes: Vec<String>,
     /// The inverse of `prefixes`.
     indexes: BTreeMap<String, u64>,
@@ -37,8 +36,7 @@ impl Roots {
         let mut prefixes = Vec::new();
         let mut indexes = BTreeMap::new();
         for (index, root) in (0..).zip(roots) {
-            let is_prefix = root.is_empty() || root.ends_with('/');
-            let prefix = if is_prefix { root.clone() } else { format!("{root}/") };
+            let prefix = if root.ends_with('/') { root.clone() } else { format!("{root}/") };
             indexes.insert(prefix.clone(), index);
             prefixes.push(prefix);
         }
@@ -63,8 +61,8 @@ impl Roots {
     /// directories that contains it.
     pub(crate) fn aliases_of_address(&self, address: &[u8]) -> Vec<Alias> {
         let mut aliases = Vec::new();
-        for end in 0..address.len() {
-            if end > 0 && address[end - 1] != b'/' {
+        for end in 1..address.len() {
+            if address[end - 1] != b'/' {
                 continue;
             }
             // Every root is valid UTF-8, so no longer prefix can be a root either.

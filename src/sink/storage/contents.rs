@@ -11,7 +11,7 @@ use crate::environment::{Listing, Storage, StorageError, StoredFile};
 const JSON_BYTES_MAX: u64 = 64 << 20;
 /// The number of entries that one step lists. S3 returns this many for one request.
 const STEP_ENTRIES: usize = 1_000;
-/// The beginnings of the names that release 0.4 may have left in a table. They belong to the user.
+/// The beginnings of the names that release 0.4 may have left in a table. dlc leaves them alone.
 const LEFTOVERS_OF_0_4: [&str; 3] = ["_removed", "_damaged", "_notes-"];
 
 /// Whether a listing ends at the first *foreign* file, which dlc has not written. A wrong directory

@@ -273,12 +273,15 @@ impl EarlierRows {
         let first = shard.serial();
         // If the shard's last member has no row, the search returns a row of another shard. The
         // range then has a gap, so the shard is read.
-        if has_rows
-            && let Some(last) = self.last_members.range(first..).next()
-            && covers(&self.lasting, &(first..last + 1))
-        {
+        if has_rows && let Some(last) = self.last_members.range(first..).next() {
             let claimed = first..last + 1;
-            return Verdict { state: InputState::Unchanged, claimed, known_as: None };
+            if covers(&self.lasting, &claimed) {
+                return Verdict { state: InputState::Unchanged, claimed, known_as: None };
+            }
+            // Each member has a row, so a new attempt can replace only error rows.
+            if self.lasting.gaps(&claimed).all(|gap| covers(&self.errors, &gap)) {
+                return unclaimed(InputState::Incomplete);
+            }
         }
         let has_other_results = revisions
             .iter()

@@ -5,9 +5,9 @@
 //! missing.
 
 use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::parts::{DestinationFile, PartFile, RunSummary};
+use dlc_protocol::parts::{DestinationFile, MissingParts, PartFile, RunSummary};
+use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::environment::{Storage, StorageError};
@@ -47,14 +47,6 @@ impl Manifest {
     }
 }
 
-/// The parts that a complete manifest lists, and that its table lacks.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct MissingParts {
-    pub(crate) count: u64,
-    /// The first [`RunSummary::NAMES_MAX`] names.
-    pub(crate) names: Vec<String>,
-}
-
 #[derive(Deserialize)]
 struct PartList {
     parts: Vec<ListedPart>,
@@ -65,31 +57,29 @@ struct ListedPart {
     name: String,
 }
 
-impl MissingParts {
-    /// Compares the manifest with the sorted parts that are `present`. Returns `None` if the
-    /// manifest lists no parts, because it is not complete.
-    pub(crate) fn find(
-        storage: &dyn Storage,
-        present: &[PartFile],
-    ) -> Result<Option<MissingParts>, StorageError> {
-        let Some(PartList { parts }) = read_json(storage, DestinationFile::Manifest)? else {
-            return Ok(None);
-        };
-        let mut missing = MissingParts::default();
-        for ListedPart { name } in parts {
-            let Some(DestinationFile::Part(part)) = DestinationFile::parse(&name) else { continue };
-            // A higher version takes the place of the part, as in a mirror with an old manifest.
-            let next = present.get(present.partition_point(|file| file.name < part));
-            if next.is_some_and(|file| file.name.original() == part.original()) {
-                continue;
-            }
-            missing.count += 1;
-            if missing.names.len() < RunSummary::NAMES_MAX {
-                missing.names.push(name);
-            }
+/// Compares the manifest with the sorted parts that are `present`. Returns `None` if the
+/// manifest lists no parts, because it is not complete.
+pub(crate) fn find_missing_parts(
+    storage: &dyn Storage,
+    present: &[PartFile],
+) -> Result<Option<MissingParts>, StorageError> {
+    let Some(PartList { parts }) = read_json(storage, DestinationFile::Manifest)? else {
+        return Ok(None);
+    };
+    let mut missing = MissingParts::default();
+    for ListedPart { name } in parts {
+        let Some(DestinationFile::Part(part)) = DestinationFile::parse(&name) else { continue };
+        // A higher version takes the place of the part, as in a mirror with an old manifest.
+        let next = present.get(present.partition_point(|file| file.name < part));
+        if next.is_some_and(|file| file.name.original() == part.original()) {
+            continue;
         }
-        Ok(Some(missing))
+        missing.count += 1;
+        if missing.names.len() < RunSummary::NAMES_MAX {
+            missing.names.push(name);
+        }
     }
+    Ok(Some(missing))
 }
 
 /// Encodes the manifest of a completed job. `skipped` is the number of entries in the dataset that

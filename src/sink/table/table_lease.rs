@@ -30,7 +30,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{DestinationFile, PartName, PartsSummary, RunSummary};
+use dlc_protocol::parts::{DestinationFile, MissingParts, PartName, PartsSummary, RunSummary};
 use dlc_protocol::source::listing::ByteRange;
 use dlc_protocol::types::Time;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,6 @@ use crate::error::WriteError;
 use crate::settings::Settings;
 use crate::storage::batches::Batches;
 use crate::storage::contents::{Contents, IfForeign, read_json, read_whole};
-use crate::table::manifest::MissingParts;
 
 /// How often the table lease is renewed. A second job that waits for the lease to expire fails as
 /// soon as it sees a renewal, provided that the lease has `is_confirmed` set.

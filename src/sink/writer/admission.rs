@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use dlc_protocol::model::{HubCommit, ModelSlot};
-use dlc_protocol::parts::{DestinationFile, PartFile};
+use dlc_protocol::parts::{DestinationFile, MissingParts, PartFile};
 use dlc_protocol::source::listing::ByteRange;
 use dlc_protocol::types::Time;
 
@@ -14,7 +14,7 @@ use crate::orders::WriterOrders;
 use crate::part::is_outdated;
 use crate::settings::Settings;
 use crate::storage::contents::{Contents, IfForeign, Lister};
-use crate::table::manifest::{Manifest, MissingParts, PREVIOUS_VERSION, VERSION};
+use crate::table::manifest::{Manifest, PREVIOUS_VERSION, VERSION};
 use crate::table::table_lease::{TABLE_LEASE_TIME, TableLease, TableLeaseRecord};
 
 /// The state of a writer until it has acquired the table lease.

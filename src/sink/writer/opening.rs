@@ -20,7 +20,7 @@ use crate::storage::contents::{Contents, IfForeign, Lister};
 use crate::table::Part;
 use crate::table::destination::Editor;
 use crate::table::index_reader::IndexReader;
-use crate::table::manifest::MissingParts;
+use crate::table::manifest::find_missing_parts;
 use crate::writer::admission::check_tags;
 
 /// The stages of opening a table, in the order in which they run.
@@ -113,7 +113,7 @@ fn check_contents(editor: &mut Editor, contents: &Contents) -> Result<(), WriteE
     // The first change of a part takes the list out of the manifest, so the table lease keeps the
     // names until a run completes and reports them.
     if let Some(missing) =
-        MissingParts::find(editor.batches.environment().storage(), &contents.parts)?
+        find_missing_parts(editor.batches.environment().storage(), &contents.parts)?
         && missing != lease.record.missing_parts
     {
         lease.record.missing_parts = missing;

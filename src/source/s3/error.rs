@@ -103,7 +103,8 @@ impl S3Error {
     /// cannot do what was asked.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
-            S3Error::Status { status: 405 | 411 | 413 | 501, .. } | S3Error::Pagination(_) => true,
+            S3Error::Status { status: 405 | 411 | 413 | 501, .. } => true,
+            S3Error::Pagination(_) | S3Error::OtherRange { .. } => true,
             _ => self.code().is_some_and(|code| PERMANENT_CODES.contains(&code)),
         }
     }

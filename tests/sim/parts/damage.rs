@@ -67,8 +67,8 @@ fn a_damaged_part_stops_the_run_until_it_is_deleted() {
 
         storage.files.write().remove(&DestinationFile::Part(name));
         let run = summary_of(start(3, "abcdef").finish(&storage));
-        assert_eq!((run.computed, run.missing_parts), (3, vec![name.to_string()]));
-        assert_eq!(summary_of(start(4, "abcdef").finish(&storage)).missing_part_count, 0);
+        assert_eq!((run.computed, run.missing_parts.names), (3, vec![name.to_string()]));
+        assert_eq!(summary_of(start(4, "abcdef").finish(&storage)).missing_parts.count, 0);
     }
 }
 
@@ -114,7 +114,7 @@ fn a_missing_part_is_named_although_the_run_is_killed() {
             break;
         }
         let run = summary_of(start(3, "defg").finish(&storage));
-        assert_eq!(run.missing_parts, [name.to_string()], "step {steps}");
+        assert_eq!(run.missing_parts.names, [name.to_string()], "step {steps}");
     }
 }
 

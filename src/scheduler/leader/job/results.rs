@@ -146,7 +146,10 @@ impl ActiveJob {
         self.retries.forget(&index.into());
         self.leases.finish_anywhere(&index.into());
         self.output.count_rows(1, 0);
-        let is_unread = matches!(outcome, Outcome::Unavailable(_) | Outcome::Unreadable(_));
+        // The image at a URL is assumed never to change. If the URL has had a result, then anything
+        // else that its server sends, such as a login page, is a failure to read.
+        let is_unread = matches!(outcome, Outcome::Unavailable(_) | Outcome::Unreadable(_))
+            || input.content.url().is_some();
         if is_unread && may_have_result(job, &input.head) {
             self.output.settle([input.head.clone().complete(Outcome::Unavailable(reason))]);
         } else if job.logs_rows() {

@@ -198,16 +198,18 @@ class Nights(stateful.RuleBasedStateMachine):
         output, notices = process.communicate(timeout=300)
         note(f"before: {before}\nafter: {self.rows()}\n{output.decode()}{notices.decode()}")
         self.runs["runs"] += 1
+        expected = self.expect(before)
         if not self.dataset.inputs():
-            # The job may fail before it runs if no list or shard shows its columns.
-            assert process.returncode in ([1, 3] if self.dataset.unread_paths() else [1])
+            # A dataset is not known to be empty if a list or a shard of it is not read. The job may
+            # still fail before it runs, if no file shows its columns.
+            may_have_inputs = self.dataset.unread_paths() or expected.changed
+            assert process.returncode in ([1, 3] if may_have_inputs else [1])
             if process.returncode == 1:
                 self.check_nothing_is_lost(self.interrupted or [before])
                 return
         assert process.returncode in [0, 3]
         counts = json.loads(output)
         has_pruned = prune and not counts["prune_refusal"]
-        expected = self.expect(before)
         self.check_results(before, expected, has_pruned)
         self.check_error_rows(before, expected)
         self.check_manifest(counts)

@@ -326,7 +326,9 @@ impl PartIndex {
 
 #[cfg(test)]
 mod tests {
+    use dlc_protocol::parts::Identity;
     use dlc_protocol::source::kept::{KeptColumn, KeptType};
+    use dlc_protocol::source::listing::{ListedFile, Locator};
 
     use super::*;
 
@@ -343,6 +345,29 @@ mod tests {
             index_digest: Digest::of(&index).0,
         };
         [&b"PAR1"[..], &encode(&header), &index].concat()
+    }
+
+    #[test]
+    fn a_url_in_an_index_of_release_0_4_matches_its_next_signature() {
+        let identity = |signature: &str, truth: &str| {
+            let url = format!("https://host/a.jpg?X-Amz-Signature={signature}");
+            let file = ListedFile::new(url.clone(), Ok(Locator::Address(url.as_str().into())));
+            ListedFile { truth: Some(truth.into()), ..file }.entry_identity(&url)
+        };
+        // Release 0.4 has hashed the whole URL, so the stored revision is some other number.
+        let rows = ["cat", "dog"].map(|truth| Row {
+            index: 0,
+            file: String::new(),
+            truth: Some(truth.into()),
+            kept: None,
+            outcome: Outcome::Error(String::new()),
+            identity: Some(Identity { revision: 7, ..identity("monday", truth) }),
+        });
+        let mut index = PartIndex::new(&rows, SourceColumns::default(), Lengths::None);
+        index.revise_urls();
+        let revised = Vec::from_iter(index.spans.iter().map(|span| span.first));
+        assert_eq!(revised, [identity("tuesday", "cat"), identity("tuesday", "dog")]);
+        assert_ne!(revised[0].revision, revised[1].revision);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 """Which runs may continue a table. `test_repeated_runs.py` checks what they do to its rows."""
 
+import http.server
 import io
 import json
 import os
@@ -7,7 +8,9 @@ import re
 import shutil
 import subprocess
 import tarfile
+import threading
 import warnings
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -358,3 +361,35 @@ def test_python_prints_the_summary_of_the_command_line(capsys):
     assert count_summaries("computed 12 rows") == 1
     dlc.infer("colors.onnx", "photos", out="table")
     assert count_summaries("table/ has 12 rows: 12 computed") == 1
+
+
+def test_a_url_is_requested_again_only_for_new_values_and_never_loses_its_result():
+    requests = []
+
+    class Handler(http.server.SimpleHTTPRequestHandler):
+        def log_request(self, *_):
+            requests.append(self.path)
+
+    write_images("images", 1, 2)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server, ExitStack() as stack:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        stack.callback(server.shutdown)
+        prefix = f"http://127.0.0.1:{server.server_port}/images"
+        arguments = ["list.csv", "--keep", "tag", "--share", prefix]
+
+        def write_list(signature, tag):
+            lines = [f"{prefix}/{name}.png?X-Amz-Signature={signature},{tag}" for name in range(2)]
+            Path("list.csv").write_text("\n".join(["url,tag", *lines]))
+
+        write_list("monday", "old")
+        run(*arguments)
+        write_list("tuesday", "old")
+        counts = run(*arguments, "--prune")
+        assert [counts["unchanged"], counts["removed"], len(requests)] == [2, 0, 2]
+
+        write_list("tuesday", "new")
+        Path("images/0.png").write_text("<html>Please log in.</html>")
+        counts = run_with_faults(*arguments)
+        assert [counts["computed"], counts["stale"]] == [1, 1]
+    rows = sorted((row["number"], row["tag"]) for row in read_rows(Path("table")))
+    assert rows == [(1, "old"), (2, "new")]

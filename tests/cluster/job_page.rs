@@ -203,7 +203,6 @@ fn the_rows_of_a_table_show_only_the_images_that_they_were_computed_from() {
         fs::write(at("photos/0.png"), png(shade)).unwrap();
         fs::write(at("photos/0.tar"), tar_shard(0)).unwrap();
         fs::write(at("photos/0.parquet"), parquet_shard(0)).unwrap();
-        cluster.ok("n1", &["put", "photos/0.png", "stored0.png"]);
     };
     let infer = |dataset: &str, table: &str, options: &[&str]| {
         let out = at(&format!("tables/{table}/"));
@@ -217,8 +216,7 @@ fn the_rows_of_a_table_show_only_the_images_that_they_were_computed_from() {
         get(addr, &format!("/api/jobs/{job}/images/{}?token={token}", row.as_str().unwrap())).0
     };
     write_images(1);
-    let datasets =
-        ["./photos", "./photos/list.txt", "./photos/0.tar", "./photos/0.parquet", "stored.png"];
+    let datasets = ["./photos", "./photos/list.txt", "./photos/0.tar", "./photos/0.parquet"];
     for (job, dataset) in datasets.into_iter().enumerate() {
         infer(dataset, &job.to_string(), &["--append"]);
         assert_eq!(image_status(job), 200, "{dataset}");

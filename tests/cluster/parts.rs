@@ -185,7 +185,7 @@ fn one_node_writes_the_rows_of_shards_to_a_bucket() {
     cluster.wait_for_members(3);
     let dataset = format!("{bucket}/set/*.tar");
     let out = format!("{bucket}/a table+/");
-    let command = infer(&dataset, &out, &["--keep", "id"]);
+    let command = infer(&dataset, &out, &["--keep", "id", "--prune"]);
     let images = SHARD_IMAGES as u64;
     assert_eq!(counts(&cluster.ok("n1", &command)), [3 * images, 3 * images, 0, 0]);
     assert!(!cluster.ok("n1", &["store"]).contains("pending-"));

@@ -90,7 +90,12 @@ fn the_tasks_of_infer_write_one_table() {
     wait_until("each task has a node", TIMEOUT, || nodes(home).len() == 2);
     drop(stall);
     let printed = [leader, worker].map(|task| text(&succeed(task).stdout));
-    let summary = format!("wrote {IMAGES} rows to rows.csv in TIME (RATE), SIZE\n");
-    assert_eq!(Vec::from_iter(printed.iter().map(|text| mask_measurements(text))), [&summary, ""]);
+    // The node's name begins with the name of this machine.
+    let summary = format!(
+        "wrote {IMAGES} rows to rows.csv in TIME (RATE), SIZE\nThe dataset was listed by node "
+    );
+    let [leader, worker] = printed.map(|text| mask_measurements(&text));
+    assert!(leader.starts_with(&summary) && leader.ends_with("-0\n"), "{leader}");
+    assert_eq!(worker, "");
     assert_eq!((nodes(home).len(), directories(home)), (0, 0));
 }

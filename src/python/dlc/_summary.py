@@ -55,7 +55,7 @@ def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:
     summary = Summary(ended["job"], rows, computed, **counts, accuracy=ended.get("accuracy"))
     omissions = ended["omissions"]
     if summary.errors:
-        text = f"{summary.errors:,} of {computed:,} rows have an `error` instead of a result"
+        text = f"{summary.errors:,} of {rows:,} rows have an `error` instead of a result"
         _warn(ErrorRowsWarning, text, _group(cell_errors) or omissions["errors"])
     # Only a directory of parts has results from earlier runs.
     if "stale" in ended:

@@ -303,11 +303,13 @@ class Nights(stateful.RuleBasedStateMachine):
         tables = self.interrupted or [before]
         bounds = [errors(self.expect(table).current) for table in tables]
         assert bounds[0] & bounds[-1] <= errors(actual)
-        # Only `--append` keeps the error rows of vanished inputs.
-        others = errors(actual) - (bounds[0] | bounds[-1])
+        allowed = bounds[0] | bounds[-1]
         if self.append:
-            others -= errors(before)
-        assert set(others) <= set(self.dataset.unread_paths())
+            # The error rows of vanished inputs stay, but an input that fails again gets no second.
+            earlier = Counter(row for row in before if row.image == BAD)
+            current = Counter(row for row in expected.current if row.image == BAD)
+            allowed = errors((earlier | current).elements())
+        assert set(errors(actual) - allowed) <= set(self.dataset.unread_paths())
 
     def check_manifest(self, counts):
         manifest = json.loads((TABLE / "_manifest.json").read_text())

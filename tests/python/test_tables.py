@@ -109,6 +109,16 @@ def test_appending_gives_the_members_of_a_shard_one_row_each():
     assert numbers() == [1, 2, 3]
 
 
+def test_appending_gives_an_input_one_error_row_if_it_fails_in_another_way():
+    write_images("all/june", 1, 2)
+    Path("all/june/0.png").write_bytes(b"")
+    run("all/june", "--append", status=3)
+    Path("all/june/0.png").unlink()
+    Path("all/june/0.png").symlink_to("nowhere")
+    for dataset in ["all/june", "all"]:
+        assert run_with_faults(dataset)["rows"] == 2
+
+
 def test_results_of_vanished_inputs_stay_until_a_run_prunes_them():
     write_images("images", *range(1, 21))
     run("images")

@@ -272,7 +272,8 @@ def test_masks_survive_a_rerun_and_are_the_same_in_each_format(scenes):
     Path("scenes/bad.png").write_text("no image")
     assert subprocess.run(["dlc", *infer, "--out", "table/"]).returncode == ERROR_ROWS_STATUS
     Path("scenes/8.png").rename("scenes/9.png")
-    rerun = subprocess.run(["dlc", "--json", *infer, "--out", "table/"], capture_output=True)
+    command = ["dlc", "--json", *infer, "--out", "table/", "--prune"]
+    rerun = subprocess.run(command, capture_output=True)
     assert json.loads(rerun.stdout)["computed"] <= 2
     assert subprocess.run(["dlc", *infer, "--out", "rows.jsonl"]).returncode == ERROR_ROWS_STATUS
     lines = map(json.loads, Path("rows.jsonl").read_text().splitlines())

@@ -88,7 +88,7 @@ def test_the_client_decides_between_nodes_that_disagree_or_the_job_is_refused(st
 
 
 def test_nodes_that_agree_write_the_table_of_a_client_that_lacks_the_path(start_nodes):
-    node = start_nodes("disk", "disk")
+    node = start_nodes("disk", "disk", "disk")
     Path("laptop").mkdir()
     result = run(*in_mount_namespace("laptop", "disk"), *infer(node))
     assert result.returncode == 0 and "as node" in result.stdout

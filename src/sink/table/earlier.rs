@@ -138,6 +138,7 @@ impl EarlierRows {
                     unclaimed(InputState::Unchanged)
                 }
                 IdentityKind::Unusable if self.is_appending => unclaimed(InputState::Unchanged),
+                IdentityKind::Unread if self.is_appending => self.lookup_unread_path(input, name),
                 IdentityKind::Invalid
                 | IdentityKind::Unread
                 | IdentityKind::Missing
@@ -169,6 +170,13 @@ impl EarlierRows {
             Some(row) => self.compare(&file, row),
             None => unclaimed(InputState::New),
         }
+    }
+
+    /// Lets the error row of a `path` that cannot be examined replace an error row that the path
+    /// has had as a file. `--append` would otherwise keep both.
+    fn lookup_unread_path(&self, path: Identity, name: &str) -> Verdict {
+        let verdict = self.lookup_file(path, name);
+        if verdict.state == InputState::Failed { verdict } else { unclaimed(InputState::New) }
     }
 
     /// Returns the identity that an input with this `name` has in the table, and the name of its

@@ -98,7 +98,7 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         }
         // A new row replaces the earlier row that has the same serial. The serial of a shard's
         // member is derived from its identity, and needs no update.
-        if matches!(identity.kind, IdentityKind::File | IdentityKind::Entry) {
+        if !identity.kind.is_member() {
             *identity = identity.with_serial(claimed.start);
         }
         if let Some(reason) = reason_to_fail(identity, *state, page.outage.as_deref())

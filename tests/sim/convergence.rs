@@ -21,12 +21,17 @@ use crate::network::HostId;
 use crate::workload::{CONVERGENCE_TIME_MAX, HEAL_AT, RUN_DURATION_MIN};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long an unreadable input may take to get its error row from a flaky source.
+const ROW_TIME_MAX: Duration = Duration::from_secs(30);
 
 impl Sim {
     /// Polls until the cluster has converged, then starts the final audit.
     pub fn wait_for_convergence(&mut self) {
         // The slowest disks also stall after the healing, which can depose a leader (seed 796).
         let deadline = self.checker.stalled_until.max(Time(0) + HEAL_AT) + CONVERGENCE_TIME_MAX;
+        // After an outage of its source, a job may retry its inputs one by one on a single slow
+        // node (seed 448). Its rows are finite, so waiting for them cannot hide a job that is stuck.
+        let deadline = deadline.max(self.record_rows() + ROW_TIME_MAX);
         let restarted = self.restart_node_with_failing_disk();
         match restarted.or_else(|| self.find_divergence()) {
             None => self.audit(),
@@ -39,6 +44,19 @@ impl Sim {
                 self.after(POLL_INTERVAL, Sim::wait_for_convergence);
             }
         }
+    }
+
+    /// Records the number of rows of all jobs, and returns when that number last reached a new high.
+    fn record_rows(&mut self) -> Time {
+        let processes = self.hosts.iter().filter_map(|host| host.process());
+        let counts = processes
+            .map(|process| process.node.state().jobs.jobs().map(|job| job.row_count).sum::<u64>());
+        let rows = counts.max().unwrap_or(0);
+        if rows > self.checker.most_rows {
+            self.checker.most_rows = rows;
+            self.checker.most_rows_at = self.now;
+        }
+        self.checker.most_rows_at
     }
 
     /// Restarts a node that reports a failing disk, which clears that state. The disk keeps its

@@ -165,6 +165,9 @@ pub struct InvariantChecker {
     pub fault_count: u32,
     /// The end of the last write that is slow enough to count as a hang.
     pub stalled_until: Time,
+    /// The highest number of rows that all jobs have had since the healing, and when they got it.
+    pub most_rows: u64,
+    pub most_rows_at: Time,
     /// Number of wiped disks plus departed nodes.
     pub lost_disks: u64,
     /// Whether `rebuild` ran on one side of a partition. There are then two logs, so Raft's safety

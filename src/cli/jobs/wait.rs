@@ -287,8 +287,8 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
         // The Python package warns of missing parts itself.
         if run.missing_parts.count > 0 && !parent::is_program() {
             lines.push(format!(
-                "{} had lost {} of its manifest, so the inputs that the dataset still has were \
-                 computed again:",
+                "{} lacks {} that its manifest has listed. The inputs that the dataset still has \
+                 were computed again. To get any other results back, restore from a backup:",
                 parts.root,
                 counted(run.missing_parts.count, "part"),
             ));

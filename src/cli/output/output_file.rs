@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_client::ErrorKind;
+use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::types::Digest;
 use dlc_util::atomic_file::{self, AtomicFile, WriteError};
 use dlc_util::cache::{self, CacheError};
@@ -40,6 +41,10 @@ pub(crate) fn prepare(
 ) -> Result<AtomicFile, CommandError> {
     let _watch = progress::watch(path.as_ref());
     let target = AtomicFile::new(path)?;
+    let name = target.path().file_name().unwrap_or_default().to_string_lossy();
+    if let Some(DestinationFile::Part(_)) = DestinationFile::parse(&name) {
+        return Err(OutputFileError::PartOfTable(path.into()).into());
+    }
     if target.replaces_content() {
         let resolved = target.path();
         // Without the records, an edited file would pass for an earlier output.
@@ -107,6 +112,9 @@ enum OutputFileError {
         "{0} exists, and is not an earlier output of this kind: name another file, or remove it"
     )]
     ForeignOutput(PathBuf),
+    /// The output would replace results that a table has collected.
+    #[error("{0} has the name of a part of a table: name another file")]
+    PartOfTable(PathBuf),
     /// An earlier output file was edited since.
     #[error("{0} has changed since `dlc` wrote it: name another file, or remove it")]
     OutputEdited(PathBuf),

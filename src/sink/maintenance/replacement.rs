@@ -5,14 +5,18 @@
 //! one exception: an [unread row](crate::part::index::Span::is_unread) never replaces a result, and
 //! leaves the table instead.
 
+use std::collections::BTreeSet;
+
 use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::PartName;
+use dlc_protocol::parts::{IdentityKind, PartName};
 use rangemap::RangeSet;
 
 use crate::error::WriteError;
 use crate::maintenance::removal::Surplus;
 use crate::maintenance::revisions::{ReplacedRecords, RevisionMatching};
+use crate::part::index::Span;
 use crate::storage::batches::Batches;
+use crate::table::destination::Destination;
 use crate::table::{Part, result_serials, within, without};
 
 /// The search for the replaced rows of some parts.
@@ -46,6 +50,27 @@ impl Replacement {
         Replacement { names, matching: RevisionMatching::new(&parts), surplus }
     }
 
+    /// Also replaces the rows of each file that has rows under several serials. That happens if a
+    /// user restores a missing part after its inputs were computed again.
+    pub(crate) fn with_duplicate_files(mut self, destination: &Destination) -> Replacement {
+        let is_appending = destination.lease.record.settings.append;
+        let mut rows = find_namesakes(destination);
+        // The last row of each file stays: a result if there is any, and then the newest.
+        rows.sort_by_key(|(_, row)| (file_of(row), !row.is_error, row.first.serial()));
+        for same_file in rows.chunk_by(|(_, one), (_, other)| file_of(one) == file_of(other)) {
+            let ((_, staying), others) = same_file.split_last().expect("a chunk has a row");
+            for (name, row) in others {
+                // `--append` keeps the result of another image that has had the same path.
+                let is_collected =
+                    is_appending && !row.is_error && row.first.content != staying.first.content;
+                if row.serials() != staying.serials() && !is_collected {
+                    self.surplus.add(*name, [row.serials()]);
+                }
+            }
+        }
+        self
+    }
+
     /// Reads one batch of indexes. Returns the replaced rows once no index is left.
     pub(crate) fn step(&mut self, batches: Batches) -> Result<Option<Surplus>, WriteError> {
         if self.matching.is_done() {
@@ -65,4 +90,23 @@ fn results_with_unread_rows(parts: &[&Part]) -> RangeSet<u64> {
         return RangeSet::new();
     }
     result_serials(parts.iter().copied())
+}
+
+fn file_of(row: &Span) -> ([u64; 2], u64) {
+    (row.first.key, row.first.root_index())
+}
+
+/// Returns the earlier rows of image files whose path has more than one row, each with its part.
+fn find_namesakes(destination: &Destination) -> Vec<(PartName, Span)> {
+    let rows = || {
+        let parts = destination.earlier_parts();
+        let rows = parts.flat_map(|part| part.index.spans.iter().map(|row| (part.file.name, *row)));
+        rows.filter(|(_, row)| row.first.kind == IdentityKind::File)
+    };
+    // Most tables have no such rows, and sorting only half of each key finds that out quickly.
+    let mut keys = Vec::from_iter(rows().map(|(_, row)| row.first.key[0]));
+    keys.sort_unstable();
+    let repeated = keys.windows(2).filter(|pair| pair[0] == pair[1]);
+    let repeated = BTreeSet::from_iter(repeated.map(|pair| pair[0]));
+    rows().filter(|(_, row)| repeated.contains(&row.first.key[0])).collect()
 }

@@ -8,10 +8,11 @@
 //! | an error row that no input has claimed | | leaves, unless the table has `--append` |
 //!
 //! A writer that takes over during the removal surveys the table again, and finds the rest of the
-//! same surplus. Only the counts, and the decision to prune, depend on rows that have left. So the
-//! table lease records the first summary.
+//! surplus. The counts, the decision to prune, and the fate of each unread path depend on rows that
+//! may have left by then. So the table lease records them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::outcome::Outcome;
@@ -39,6 +40,15 @@ enum Stage {
     Errors,
 }
 
+/// What a survey has found.
+pub(crate) struct Findings {
+    pub(crate) summary: RunSummary,
+    /// The serials of those error rows of unread paths that leave the table.
+    pub(crate) path_rows: Vec<Range<u64>>,
+    /// All rows that leave the table.
+    pub(crate) surplus: Surplus,
+}
+
 /// The progress of a survey.
 pub(crate) struct Survey {
     stage: Stage,
@@ -51,6 +61,7 @@ pub(crate) struct Survey {
     unread_paths: UnreadPaths,
     /// The earlier results that no input has claimed and no row replaces, by their parts.
     unclaimed: BTreeMap<PartName, RangeSet<u64>>,
+    path_rows: RangeSet<u64>,
     surplus: Surplus,
     summary: RunSummary,
 }
@@ -77,6 +88,7 @@ impl Survey {
             unread_results: find_unread_results(destination),
             unread_paths: UnreadPaths::new(editor),
             unclaimed: BTreeMap::new(),
+            path_rows: RangeSet::new(),
             surplus: replaced,
             summary: RunSummary {
                 computed: completion.rows,
@@ -99,12 +111,9 @@ impl Survey {
         self.queue.len()
     }
 
-    /// Decodes one batch of parts, or moves on to the next stage. After the last stage, returns the
-    /// run's summary and all rows that must leave the table.
-    pub(crate) fn step(
-        &mut self,
-        editor: &Editor,
-    ) -> Result<Option<(RunSummary, Surplus)>, WriteError> {
+    /// Decodes one batch of parts, or moves on to the next stage. Returns the findings after the
+    /// last stage.
+    pub(crate) fn step(&mut self, editor: &Editor) -> Result<Option<Findings>, WriteError> {
         if !self.queue.is_empty() {
             self.read_batch(editor)?;
             return Ok(None);
@@ -122,8 +131,11 @@ impl Survey {
                 self.begin_counting_errors(editor.destination);
             }
             Stage::Errors => {
-                let summary = std::mem::take(&mut self.summary);
-                return Ok(Some((summary, std::mem::take(&mut self.surplus))));
+                return Ok(Some(Findings {
+                    summary: std::mem::take(&mut self.summary),
+                    path_rows: self.path_rows.iter().cloned().collect(),
+                    surplus: std::mem::take(&mut self.surplus),
+                }));
             }
         }
         Ok(None)
@@ -203,10 +215,15 @@ impl Survey {
 
     /// Adds the error rows that the unread paths do not keep to the surplus.
     fn drop_rows_of_paths(&mut self, destination: &Destination) {
-        let serials = self.unread_paths.surplus_serials();
-        self.summary.computed = self.summary.computed.saturating_sub(count(&serials));
+        let record = &destination.lease.record;
+        self.path_rows = match record.summary {
+            // Anyone may have written the lease file, and a set must not have an empty range.
+            Some(_) => record.path_rows.iter().filter(|range| !range.is_empty()).cloned().collect(),
+            None => self.unread_paths.surplus_serials(),
+        };
+        self.summary.computed = self.summary.computed.saturating_sub(count(&self.path_rows));
         for part in destination.own_parts() {
-            self.surplus.add(part.file.name, within(&part.unread_serials, &serials));
+            self.surplus.add(part.file.name, within(&part.unread_serials, &self.path_rows));
         }
     }
 

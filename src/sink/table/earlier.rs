@@ -201,7 +201,9 @@ impl EarlierRows {
     }
 
     fn file_row(&self, name: &Alias) -> Option<&Span> {
-        self.with_key(name.key).iter().find(|row| row.first.root_index() == name.root)
+        // With `--append`, a restored part may have the result of an older image at the same path.
+        let rows = self.with_key(name.key).iter().filter(|row| row.first.root_index() == name.root);
+        rows.max_by_key(|row| row.first.serial())
     }
 
     fn with_key(&self, key: [u64; 2]) -> &[Span] {

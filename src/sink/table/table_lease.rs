@@ -27,6 +27,7 @@
 //! any length, so the access can be repeated without a new table lease.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
@@ -68,6 +69,9 @@ pub(crate) struct TableLeaseRecord {
     pub(crate) settings: Settings,
     /// The counts of a completed run. Set once the run has surveyed the table.
     pub(crate) summary: Option<RunSummary>,
+    /// The [`path_rows`](crate::maintenance::survey::Findings::path_rows) of the run's survey.
+    #[serde(default)]
+    pub(crate) path_rows: Vec<Range<u64>>,
     /// The missing parts that no completed run has reported yet.
     #[serde(default)]
     pub(crate) missing_parts: MissingParts,
@@ -400,6 +404,7 @@ impl TableLease {
                 self.record.is_released = earlier.table.is_some();
                 self.record.table = earlier.table;
                 self.record.summary = earlier.summary;
+                self.record.path_rows = earlier.path_rows;
                 self.record.missing_parts = earlier.missing_parts;
                 self.record.settings.dataset_format = earlier.settings.dataset_format;
                 self.save_record();

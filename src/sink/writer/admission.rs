@@ -139,6 +139,12 @@ impl Admission {
                 }
                 if let Some(settings) = recorded_settings(storage, contents)? {
                     record.settings = settings.continued(orders)?;
+                } else if let Some(settings) = manifest.and_then(|manifest| manifest.settings)
+                    && let Ok(settings) = settings.continued(orders)
+                {
+                    // All parts are missing. The user may begin anew with other settings, but may
+                    // also restore those parts later.
+                    record.settings = settings;
                 }
                 check_tags(&contents.parts, &record.settings)?;
                 if let Some(unfinished) = latest.as_ref().filter(|latest| !latest.has_completed()) {
@@ -229,6 +235,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> TableLeaseRecord {
         is_released: false,
         table: None,
         summary: None,
+        path_rows: Vec::new(),
         missing_parts: MissingParts::default(),
         pending_deletions: BTreeSet::new(),
         settings: Settings::new(orders),

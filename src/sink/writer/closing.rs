@@ -1,13 +1,13 @@
 //! Ends a run: brings the table into its final state, writes the manifest, and releases the [table
 //! lease](crate::table::table_lease).
 
-use dlc_protocol::parts::{DestinationFile, PartFile, RunSummary};
+use dlc_protocol::parts::{DestinationFile, PartFile};
 
 use crate::error::WriteError;
 use crate::maintenance::merging::Merging;
 use crate::maintenance::removal::{Removal, Surplus};
 use crate::maintenance::replacement::Replacement;
-use crate::maintenance::survey::Survey;
+use crate::maintenance::survey::{Findings, Survey};
 use crate::orders::{Completion, Goal};
 use crate::storage::contents::{IfForeign, Lister};
 use crate::table::destination::{Destination, Editor};
@@ -52,9 +52,9 @@ impl Closing {
                 }
             }
             Closing::Surveying(survey) => {
-                if let Some((summary, surplus)) = survey.step(editor)? {
-                    record_summary(editor, summary);
-                    *self = Closing::Removing(Removal::of_all_parts(editor, &surplus));
+                if let Some(findings) = survey.step(editor)? {
+                    record_findings(editor, &findings);
+                    *self = Closing::Removing(Removal::of_all_parts(editor, &findings.surplus));
                 }
             }
             Closing::Removing(removal) if !removal.is_done() => removal.step(editor)?,
@@ -81,9 +81,9 @@ impl Closing {
     }
 }
 
-/// Records the run's `summary` in the lease file, unless a previous writer has done so. This must
+/// Records a survey's findings in the lease file, unless a previous writer has done so. This must
 /// precede the removal of rows, after which they could not be counted.
-fn record_summary(editor: &mut Editor, summary: RunSummary) {
+fn record_findings(editor: &mut Editor, Findings { summary, path_rows, .. }: &Findings) {
     let lease = &mut editor.destination.lease;
     if lease.record.summary.is_some() {
         return;
@@ -96,7 +96,8 @@ fn record_summary(editor: &mut Editor, summary: RunSummary) {
     if has_results && (format.is_none() || !misses_inputs) {
         *format = Some(editor.orders.format);
     }
-    lease.record.summary = Some(summary);
+    lease.record.summary = Some(summary.clone());
+    lease.record.path_rows = path_rows.clone();
     lease.save_record();
 }
 

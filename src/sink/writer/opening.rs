@@ -88,7 +88,8 @@ impl Opening {
                 }
             }
             Opening::Discarding(names) if names.is_empty() => {
-                *self = Opening::Comparing(Replacement::new(editor.destination.earlier_parts()));
+                let replacement = Replacement::new(editor.destination.earlier_parts());
+                *self = Opening::Comparing(replacement.with_duplicate_files(editor.destination));
             }
             Opening::Discarding(names) => editor.discard_some(names)?,
             Opening::Comparing(replacement) => {

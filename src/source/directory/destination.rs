@@ -173,7 +173,15 @@ impl Iterator for Entries {
 
 impl Storage for DirectoryDestination {
     fn prepare(&self) -> Result<(), StorageError> {
-        self.create_directory(&self.path).map(drop)
+        match self.create_directory(&self.path) {
+            // The parent takes no new entries, as in `/proc`, or the writable directory is gone.
+            Err(StorageError::Missing) => {
+                let access = "creating the directory".into();
+                let fault = WriteFault::Access { access, cause: Errno::NOENT, remedy: CHECK_PATH };
+                Err(StorageError::Unusable(fault.into()))
+            }
+            result => result.map(drop),
+        }
     }
 
     fn list(&self, prefix: &str) -> Result<Listing, StorageError> {

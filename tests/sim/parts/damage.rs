@@ -73,6 +73,26 @@ fn a_damaged_part_stops_the_run_until_it_is_deleted() {
 }
 
 #[test]
+fn parts_that_are_restored_after_a_run_give_each_file_one_row() {
+    for (is_appending, missing_count) in [(false, 1), (false, 2), (true, 1), (true, 2)] {
+        let storage = MemoryStorage::new(2);
+        let mut first = Coordinator::of_files(RunId(1), images("abcdef"));
+        first.orders.parts.is_appending = is_appending;
+        Run::new(first).finish(&storage);
+        let mut backup = BTreeMap::new();
+        for name in storage.part_names().into_iter().take(missing_count) {
+            backup.extend(storage.files.write().remove_entry(&DestinationFile::Part(name)));
+        }
+        // Only the backup has the result of `f`.
+        assert_eq!(summary_of(start(2, "abcde").finish(&storage)).is_appending, is_appending);
+
+        storage.files.write().extend(backup);
+        let run = summary_of(start(3, "abcde").finish(&storage));
+        assert_eq!((run.computed, run.vanished, storage.rows().len()), (0, 1, 6));
+    }
+}
+
+#[test]
 fn a_part_with_a_bad_sector_stops_the_run() {
     let (storage, name) = table();
     storage.set_faulty_part(Some(name));

@@ -117,6 +117,27 @@ fn a_paused_successor_continues_where_its_predecessor_has_stopped() {
     }
 }
 
+/// Seed 1195: no list is readable, and the writer is replaced while it removes the error row of the
+/// list that stands for the stale entries.
+#[test]
+fn a_successor_removes_the_same_error_rows_as_its_predecessor() {
+    let night = Night::new(398, 3);
+    assert!(night.unread_paths().len() > 1);
+    let earlier = MemoryStorage::default();
+    let earlier_history = complete_nights_before(night, &earlier);
+    for steps in 0.. {
+        let storage = earlier.copy();
+        let mut history = earlier_history.clone();
+        let mut first = Run::new(Coordinator::new(night));
+        first.advance(steps, &storage, &mut history);
+        if first.has_ended() {
+            break;
+        }
+        first.coordinator.orders.generation += 1;
+        Run::new(first.coordinator).complete(&storage, &mut history);
+    }
+}
+
 /// Returns whether a table lease records the format of the dataset, on which the next run relies.
 fn has_dataset_format(storage: &MemoryStorage) -> bool {
     let files = storage.files.read();

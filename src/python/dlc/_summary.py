@@ -33,13 +33,13 @@ class Summary(NamedTuple):
     # With `out`: the earlier results that stay although their inputs could not be read, or with
     # `append` have changed.
     stale: int = 0
-    # With `out`: the results that stay although the dataset no longer has their inputs.
-    vanished: int = 0
     # With `prune`: the results of vanished inputs that this job has removed.
     removed: int = 0
     # After `infer`: the share of the labelled rows that are correct, if the true labels are the
     # model's classes.
     accuracy: float | None = None
+    # With `out`: the results that stay although the dataset no longer has their inputs.
+    vanished: int = 0
 
 
 def summarize(ended: dict[str, Any], cell_errors: Mapping[int, str]) -> Summary:

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use dlc_protocol::failpoints::{self, Failpoint};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::ModelRecord;
-use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns};
+use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns, hash};
 use dlc_protocol::results::Row;
 use dlc_protocol::source::listing::ByteRange;
 
@@ -135,7 +135,7 @@ impl Destination {
         }
         if failpoints::is_active(Failpoint::RewrittenPartOutranks) {
             self.table.remove(name);
-            let sequence = name.sequence + 1_000 * (1 + name.epoch);
+            let sequence = 1_000 + (hash(&name) % 1_000_000) as u32;
             return PartName { epoch: self.lease.epoch, sequence, version: None, ..name };
         }
         name.next_version(self.lease.epoch)

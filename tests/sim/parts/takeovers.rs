@@ -204,6 +204,27 @@ fn a_late_deletion_loses_no_row_after_the_user_has_deleted_the_new_version() {
     }
 }
 
+/// A writer that prunes a whole part is paused at each step in turn, and the next run needs that part.
+#[test]
+fn a_late_pruning_loses_no_row_after_the_images_have_returned() {
+    let earlier = MemoryStorage::default();
+    Run::new(Coordinator::of_files(RunId(1), images("abcdef"))).finish(&earlier);
+    for steps in 0.. {
+        let storage = earlier.copy();
+        let mut paused = Run::new(Coordinator::of_files(RunId(2), images("abc")).pruning());
+        for _ in 0..steps {
+            paused.coordinator.update_orders(&storage, paused.staging_epoch);
+            paused.step_writer(&storage);
+        }
+        if paused.has_ended() {
+            break;
+        }
+        Run::new(Coordinator::of_files(RunId(3), images("abcdef"))).finish(&storage);
+        paused.step_writer(&storage);
+        assert_eq!(storage.rows().len(), 6, "step {steps}");
+    }
+}
+
 /// Each failpoint breaks one of the rules by which a part is rewritten.
 #[cfg(feature = "failpoints")]
 #[test]
@@ -212,7 +233,6 @@ fn rewriting_failpoints_are_caught() {
 
     for failpoint in [
         Failpoint::PartOverwritten,
-        Failpoint::PartDeletedUnfenced,
         Failpoint::RewrittenPartOutranks,
         Failpoint::SupersededPartKept,
     ] {
@@ -220,6 +240,9 @@ fn rewriting_failpoints_are_caught() {
         let test = a_paused_writer_changes_nothing_after_another_cluster_has_completed;
         assert!(std::panic::catch_unwind(test).is_err(), "{failpoint:?} was not caught");
     }
+    activate(Some(Failpoint::PartDeletedUnfenced));
+    let test = a_late_pruning_loses_no_row_after_the_images_have_returned;
+    assert!(std::panic::catch_unwind(test).is_err(), "PartDeletedUnfenced was not caught");
 }
 
 /// Seeds 982 and 5275: a paused writer wakes up, and never learns that its job has ended.

@@ -145,6 +145,8 @@ class Nights(stateful.RuleBasedStateMachine):
         # After an interrupted run: the rows before it, and those that it would have left. The table
         # may have both rows of an input, and its columns do not tell which of them counts.
         self.interrupted = []
+        # With `--append`, after an interrupted run: the results that the table can have at most.
+        self.possible_results = None
         # With `--append`: the content from which the results of each shard were computed.
         self.computed_shards = {}
         # The true labels that each file's result may have. The table's columns lack them.
@@ -167,6 +169,14 @@ class Nights(stateful.RuleBasedStateMachine):
             file = row["file"].removeprefix(f"{ROOT.name}/")
             rows.append(Row(file, row.get("txt"), row["number"] or BAD))
         return rows
+
+    def rows_before_run(self):
+        """Returns the rows, without the copies that an interrupted rewrite of a part leaves."""
+        rows = self.rows()
+        if self.possible_results is None:
+            return rows
+        error_rows = [row for row in rows if row.image == BAD]
+        return error_rows + list((results(rows) & self.possible_results).elements())
 
     def start(self, changes, prune):
         for method, *arguments in changes:
@@ -193,7 +203,7 @@ class Nights(stateful.RuleBasedStateMachine):
     @stateful.rule(changes=st.lists(changes, min_size=1, max_size=4), prune=st.booleans())
     def run(self, changes, prune):
         prune = prune and not self.append
-        before = self.rows()
+        before = self.rows_before_run()
         process = self.start(changes, prune)
         output, notices = process.communicate(timeout=300)
         note(f"before: {before}\nafter: {self.rows()}\n{output.decode()}{notices.decode()}")
@@ -218,6 +228,7 @@ class Nights(stateful.RuleBasedStateMachine):
             self.check_counts(expected, has_pruned, counts, process.returncode)
             self.check_work(before, counts)
         self.interrupted = []
+        self.possible_results = None
         self.record_computed_shards()
         for file, label in self.dataset.labels_of_readable_files().items():
             self.labels[file] = {label}
@@ -252,7 +263,7 @@ class Nights(stateful.RuleBasedStateMachine):
     def interrupt(self, changes, prune, how, writes):
         """Stops a run once it has begun to write this many files."""
         prune = prune and not self.append
-        before = self.rows()
+        before = self.rows_before_run()
         process = self.start(changes, prune)
         old = set(TABLE.glob("_staged-*"))
         while process.poll() is None:
@@ -269,8 +280,10 @@ class Nights(stateful.RuleBasedStateMachine):
         has_pruned = prune and not forbids_pruning(self.dataset, expected)
         completed = expected.current + expected.earlier(has_pruned)
         self.check_nothing_is_lost([before, completed])
-        # A table with `--append` never has two results of one input.
-        if not self.append:
+        # A table with `--append` never has two different results of one input.
+        if self.append:
+            self.possible_results = results(before) | results(completed)
+        else:
             self.interrupted = [before, completed]
         self.record_computed_shards()
         for file, label in self.dataset.labels_of_readable_files().items():

@@ -13,8 +13,8 @@ use dlc_util::atomic_file::WriteError;
 
 pub(crate) const EXIT_FAILURE: u8 = 1;
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// The exit status if the table has error rows or stale rows. A stale row is an earlier result that
-/// was kept because its input could not be read again.
+/// The exit status if the table has error rows or stale rows, or if `--prune` was refused. A stale
+/// row is an earlier result whose input could not be read again, or has changed under `--append`.
 pub(crate) const EXIT_BAD_ROWS: u8 = 3;
 pub(crate) const EXIT_INTERRUPTED: u8 = 130;
 

@@ -56,8 +56,8 @@ pub struct PendingPart {
 pub enum Goal {
     /// The job is running, so the writer waits for more parts.
     Collect,
-    /// All rows of the job are in parts. The writer makes the table match the dataset, and writes
-    /// the manifest.
+    /// All rows of the job are in parts. The writer removes the rows that must leave the table, and
+    /// writes the manifest.
     Complete(Completion),
     /// The job was cancelled or has failed. The writer keeps the parts that it can read, and does
     /// not mark the table complete.
@@ -67,8 +67,8 @@ pub enum Goal {
 /// What a completed job has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Completion {
-    /// The number of the job's rows, including the rows that reuse a result of an earlier run, for
-    /// example because the input is now unreadable.
+    /// The number of the job's rows, including the error rows of unreadable inputs that keep their
+    /// earlier results.
     pub rows: u64,
     /// The serials of the earlier rows that the run's inputs have claimed.
     pub claimed: RangeSet<u64>,

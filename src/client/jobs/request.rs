@@ -73,7 +73,7 @@ pub struct JobRequest {
     /// Remove the results in DIR/ whose images are gone
     ///
     /// This applies to one run. It removes nothing if a directory, a list or a shard cannot be
-    /// read, or if a directory that had results is empty.
+    /// read, a directory that had results is empty, a link is broken, or a range has a gap.
     #[arg(long, help_heading = OUTPUT)]
     #[serde(default)]
     prune: bool,

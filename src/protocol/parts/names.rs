@@ -114,7 +114,7 @@ impl DestinationFile {
     /// The name prefix of [`DestinationFile::Marker`].
     pub const MARKER_PREFIX: &str = ".dlc-marker-";
 
-    /// Parses a path below a destination. Returns `None` if dlc never writes a file with this name.
+    /// Parses the name of a file in a destination. Returns `None` if dlc never writes a file with this name.
     pub fn parse(name: &str) -> Option<DestinationFile> {
         if !name.starts_with('_') && !name.starts_with("part-") {
             return None;

@@ -31,7 +31,7 @@ pub(crate) struct Merging {
 }
 
 impl Merging {
-    /// Selects the small parts for merging, if there are too many. Superseded rows must have been
+    /// Selects the small parts for merging, if there are too many. Replaced rows must have been
     /// removed already, because merging could make them look newer than their replacements.
     pub(crate) fn new(editor: &Editor) -> Merging {
         let mut small =

@@ -214,15 +214,8 @@ impl Storage for DirectoryDestination {
 
     fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {
         let directory = self.open(&self.path)?;
-        let move_to = |target: &OwnedFd, name: &str| {
-            rustix::fs::renameat(&directory, from.to_string(), target, name).map_err(of_rename)?;
-            sync(target)
-        };
-        let path = to.to_string();
-        let Some((parent, name)) = path.split_once('/') else { return move_to(&directory, &path) };
-        make_directory(&directory, parent.as_ref())?;
-        let parent = open::beneath(&directory, parent.as_ref(), open::LIST | OFlags::NOFOLLOW);
-        move_to(&parent.map_err(of_errno)?, name)?;
+        rustix::fs::renameat(&directory, from.to_string(), &directory, to.to_string())
+            .map_err(of_rename)?;
         sync(&directory)
     }
 

@@ -53,11 +53,6 @@ fn assert_refused(storage: &MemoryStorage, name: PartName) {
     assert!(data_files(storage) == before, "the table has changed");
 }
 
-fn advance(run: &mut Run, storage: &MemoryStorage) {
-    run.coordinator.update_orders(storage, run.staging_epoch);
-    run.step_writer(storage);
-}
-
 #[test]
 fn a_damaged_part_stops_the_run_until_it_is_deleted() {
     for damage in [FLIPPED_FOOTER, FLIPPED_INDEX, TRUNCATED, EXTENDED, ONLY_MAGIC, ZEROED] {
@@ -105,11 +100,11 @@ fn an_outage_is_no_damage() {
     storage.set_faulty_part(Some(name));
     let mut run = start(2, "abcdefg");
     while !matches!(run.activity, WriterActivity::Stalled { .. }) {
-        advance(&mut run, &storage);
+        run.step_unchecked(&storage);
     }
     storage.throttle(100, 0);
     while run.now < Time(0) + Duration::from_secs(600) {
-        advance(&mut run, &storage);
+        run.step_unchecked(&storage);
     }
     storage.throttle(0, 0);
     storage.set_faulty_part(None);
@@ -125,7 +120,7 @@ fn a_missing_part_is_named_although_the_run_is_killed() {
         let storage = earlier.copy();
         let mut killed = start(2, "defg");
         for _ in 0..steps {
-            advance(&mut killed, &storage);
+            killed.step_unchecked(&storage);
         }
         let manifest = storage.files.read()[&DestinationFile::Manifest].clone();
         let manifest: Value = serde_json::from_slice(&manifest).expect("a manifest is JSON");

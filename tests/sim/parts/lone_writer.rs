@@ -241,13 +241,18 @@ impl Run {
 
     /// Lets the coordinator and the writer take one step each, and checks the destination.
     pub fn step(&mut self, storage: &MemoryStorage, history: &mut History) {
-        self.coordinator.update_orders(storage, self.staging_epoch);
-        self.step_writer(storage);
+        self.step_unchecked(storage);
         if let Some(change) = storage.take_change()
             && let Err(problem) = history.check(storage, self.coordinator.night, &change)
         {
             panic!("the writer {change}, and {problem}");
         }
+    }
+
+    /// Lets the coordinator and the writer take one step each.
+    pub fn step_unchecked(&mut self, storage: &MemoryStorage) {
+        self.coordinator.update_orders(storage, self.staging_epoch);
+        self.step_writer(storage);
     }
 
     /// Lets the writer take one step, and passes its report to the coordinator.
@@ -287,8 +292,7 @@ impl Run {
             if self.has_ended() {
                 return self.activity;
             }
-            self.coordinator.update_orders(storage, self.staging_epoch);
-            self.step_writer(storage);
+            self.step_unchecked(storage);
         }
         panic!("the writer is still {:?}", self.activity);
     }

@@ -109,16 +109,11 @@ fn start_run(number: u64) -> Run {
     Run::new(Coordinator::of_files(RunId(number), members(24, number as i64)))
 }
 
-fn step(run: &mut Run, storage: &MemoryStorage) {
-    run.coordinator.update_orders(storage, run.staging_epoch);
-    run.step_writer(storage);
-}
-
 /// Returns a run that has put its first part into `storage`.
 fn run_with_part(storage: &MemoryStorage) -> Run {
     let mut run = start_run(1);
     while storage.part_names().is_empty() {
-        step(&mut run, storage);
+        run.step_unchecked(storage);
     }
     run
 }
@@ -160,11 +155,11 @@ fn a_writer_that_waits_for_a_permission_keeps_its_lease() {
     run_with_part(&storage).finish(&storage);
     let mut run = start_run(2);
     while run.coordinator.orders.first_epoch.is_none() {
-        step(&mut run, &storage);
+        run.step_unchecked(&storage);
     }
     storage.set_defect(Some(Defect::MayNotDelete));
     for _ in 0..1_000 {
-        step(&mut run, &storage);
+        run.step_unchecked(&storage);
     }
     assert!(matches!(run.activity, WriterActivity::Failing(_)), "{:?}", run.activity);
     assert_eq!(storage.count_table_leases(), 1);

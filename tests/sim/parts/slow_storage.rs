@@ -47,8 +47,7 @@ fn an_outage_at_any_step_costs_no_staged_part_and_no_second_opening() {
         let storage = earlier.copy();
         let mut run = Run::new(Coordinator::of_files(RunId(2), members(24, 1)));
         for _ in 0..steps {
-            run.coordinator.update_orders(&storage, run.staging_epoch);
-            run.step_writer(&storage);
+            run.step_unchecked(&storage);
         }
         assert!(steps < 149 || run.has_ended(), "the last steps of the run are not tried");
         let reads = storage.take_costs().part_reads;
@@ -86,8 +85,7 @@ fn a_superseded_file_that_reappears_is_deleted_before_the_table_is_complete() {
     let mut run = Run::new(Coordinator::of_files(RunId(2), images("ab")).pruning());
     while storage.files.read().contains_key(&old) {
         assert!(!run.has_ended(), "the run has not rewritten the part");
-        run.coordinator.update_orders(&storage, run.staging_epoch);
-        run.step_writer(&storage);
+        run.step_unchecked(&storage);
     }
     storage.files.write().insert(old, content);
     run.finish(&storage);

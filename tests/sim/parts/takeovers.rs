@@ -189,8 +189,7 @@ fn a_late_deletion_loses_no_row_after_the_user_has_deleted_the_new_version() {
         let storage = earlier.copy();
         let mut paused = Run::new(Coordinator::of_files(RunId(2), images("ab")).pruning());
         for _ in 0..steps {
-            paused.coordinator.update_orders(&storage, paused.staging_epoch);
-            paused.step_writer(&storage);
+            paused.step_unchecked(&storage);
         }
         if paused.has_ended() {
             break;
@@ -213,8 +212,7 @@ fn a_late_pruning_loses_no_row_after_the_images_have_returned() {
         let storage = earlier.copy();
         let mut paused = Run::new(Coordinator::of_files(RunId(2), images("abc")).pruning());
         for _ in 0..steps {
-            paused.coordinator.update_orders(&storage, paused.staging_epoch);
-            paused.step_writer(&storage);
+            paused.step_unchecked(&storage);
         }
         if paused.has_ended() {
             break;

@@ -133,7 +133,7 @@ impl ActiveJob {
     }
 
     /// Turns the final failure of `input` into an error row. If the input could not be read and may
-    /// have an earlier result, its row is settled instead, so that the writer decides.
+    /// have an earlier result, its row is settled as unread, so that it replaces no result.
     fn accept_error(
         &mut self,
         job: &Job,

@@ -1,9 +1,9 @@
 //! The rows that no worker holds, because no model has run for them. The leader stores them itself.
 //!
 //! An input is *settled* if the listing knows its outcome, if its shard cannot be read again, or if
-//! it cannot be read and may have an earlier result. A worker would write an error row in that last
-//! case, but a failure to read must not replace a result (guarantee P20). The writer decides whether
-//! the earlier result stays.
+//! it cannot be read and may have an earlier result. A failure to read must not replace a result
+//! (guarantee P20), so the error row of that last case is marked as unread. The writer removes it
+//! when it closes the table, if the input has a result.
 //!
 //! The rows are only in the leader's memory. A new leader settles their inputs again.
 

@@ -34,7 +34,7 @@ pub use self::inspection::{
     PlacedMarker, Sight, TableLeaseStamp,
 };
 pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
-pub(crate) use self::signatures::without_signature;
+pub use self::signatures::without_signature;
 use crate::encode;
 use crate::model::ModelIdentity;
 use crate::source::kept::KeptColumn;

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dlc_protocol::parts::hash;
+use dlc_protocol::parts::{hash, without_signature};
 use dlc_protocol::source::listing::{Cursor, FilePart, ListedFile, Locator};
 use dlc_protocol::source::selection::{Format, Selection};
 
@@ -114,7 +114,10 @@ impl GroundTruth {
 
     fn add(&mut self, inputs: Vec<ListedFile>) -> Result<(), GroundTruthError> {
         for ListedFile { key, truth, locator, .. } in inputs {
-            let place = hash(&locator.as_ref().ok()) as u32;
+            let place = match locator.as_ref().ok().and_then(Locator::url) {
+                Some(url) => hash(&without_signature(url)) as u32,
+                None => hash(&locator.as_ref().ok()) as u32,
+            };
             if let Ok(
                 Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. },
             ) = locator
@@ -127,7 +130,7 @@ impl GroundTruth {
             if self.labels_bytes > LABELS_BYTES_MAX {
                 return Err(GroundTruthError::TooManyLabels);
             }
-            self.inputs.push(Input { key: path_key(&key), label, place });
+            self.inputs.push(Input { key: match_key(&key), label, place });
             self.first_key.get_or_insert(key);
         }
         Ok(())
@@ -172,6 +175,11 @@ impl GroundTruth {
     }
 }
 
+/// Returns what a row and its input have in common. The row of a URL may have an older signature.
+fn match_key(key: &str) -> PathKey {
+    path_key(&without_signature(key))
+}
+
 /// Marks the sorted `inputs` whose rows cannot be told apart, although their labels differ. For
 /// example, two lists in different directories may both have the entry `1.jpg`.
 fn mark_ambiguous(inputs: &mut [Input]) {
@@ -213,7 +221,7 @@ impl<'a> Matcher<'a> {
     /// Matches the next row, whose column `file` is `key`.
     pub fn match_row(&mut self, key: &str) -> Match<'a> {
         let GroundTruth { inputs, labels, .. } = self.truth;
-        let key = path_key(key);
+        let key = match_key(key);
         let first = inputs.partition_point(|input| input.key < key);
         let label_at = |position: usize| match inputs.get(position) {
             Some(input) if input.key == key => Some(input.label),

@@ -262,6 +262,13 @@ def test_two_lists_may_not_give_one_name_to_images_with_different_labels():
         dlc.evaluate("both.parquet", "*/list.csv")
 
 
+def test_a_row_belongs_to_its_url_whatever_the_signature():
+    url = "https://example.invalid/1.png?X-Amz-Signature="
+    Path("rows.csv").write_text(f"file,label,confidence,error\n{url}monday,red,1,\n")
+    Path("list.csv").write_text(f"url,label\n{url}tuesday,red\n")
+    assert dlc.evaluate("rows.csv", "list.csv")["correct"] == 1
+
+
 def test_a_kept_label_is_not_a_prediction():
     write_embedder("embedder/model.onnx")
     frame = {"path": [f"photos/{file}" for file in FILES], "label": TRUTHS, "confidence": [1] * 12}

@@ -20,7 +20,7 @@ const SCHEMES: [&str; 6] = [
 ];
 
 /// Returns `address` without the parameters that sign it.
-pub(crate) fn without_signature(address: &str) -> String {
+pub fn without_signature(address: &str) -> String {
     if !is_url(address) {
         return address.into();
     }

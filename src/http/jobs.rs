@@ -278,6 +278,8 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
             let summary = summary?;
             let mut status = describe(&summary);
             status["omissions"] = json!(summary.omissions);
+            let stale = summary.info.run().map(|run| run.stale.groups());
+            status["omissions"]["stale"] = json!(stale.unwrap_or_default());
             stages::add_to_json(&mut status, &summary);
             Ok(status)
         }
@@ -312,6 +314,9 @@ fn describe(summary @ JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "vanished": info.run().map_or(0, |run| run.vanished),
         "removed": info.run().map_or(0, |run| run.removed),
         "prune_refusal": info.run().and_then(|run| run.prune_refusal.as_ref()),
+        "append": info.run().is_some_and(|run| run.is_appending),
+        "changed": info.run().map_or(&[][..], |run| &run.changed),
+        "missing_parts": info.run().map_or(&[][..], |run| &run.missing_parts.names),
     })
 }
 

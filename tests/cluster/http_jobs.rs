@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use test_support::digits::{Split, write_digits};
 use test_support::{Cluster, TIMEOUT, root, wait_until};
 
-use crate::dashboard::{get, parse_metrics, send, start};
+use crate::dashboard::{address_and_token, get, parse_metrics, send, start};
 
 const DIGITS: usize = 50;
 
@@ -176,4 +176,43 @@ fn every_route_needs_the_api_token_and_takes_only_names() {
         let response = call(addr, &token, "POST /api/jobs", &submission);
         assert_eq!(response.0, status, "{submission}: {response:?}");
     }
+}
+
+#[test]
+fn a_script_prunes_a_table_and_learns_of_a_missing_part() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let [images, tables] = ["images", "tables"].map(|name| dir.join(name));
+    for directory in [&images, &tables] {
+        std::fs::create_dir(directory).unwrap();
+    }
+    for name in ["a.png", "b.png"] {
+        image::GrayImage::new(28, 28).save(images.join(name)).unwrap();
+    }
+    let mut cluster = Cluster::new(dir);
+    let [share, writable] = [&images, &tables].map(|path| path.to_str().unwrap());
+    let options = ["--join", "--http", "127.0.0.1:0", "--share", share, "--writable", writable];
+    cluster.start_with("n1", &options).unwrap();
+    let (addr, token) = address_and_token(dir, "n1");
+    cluster.wait_for_members(1);
+    let run = |prune: bool| {
+        let out = format!("{}/", tables.display());
+        let request = json!({ "model": "lenet", "dataset": images, "out": out, "prune": prune });
+        let (status, submitted) = call(addr, &token, "POST /api/jobs", &request);
+        assert_eq!(status, 200, "{submitted}");
+        let job = submitted["job"].to_string();
+        cluster.ok("n1", &["wait", &job]);
+        call(addr, &token, &format!("GET /api/jobs/{job}"), &Value::Null).1
+    };
+
+    run(false);
+    std::fs::remove_file(images.join("b.png")).unwrap();
+    assert_eq!(run(false)["vanished"], 1);
+    assert_eq!(run(true)["removed"], 1);
+
+    let manifest = std::fs::read(tables.join("_manifest.json")).unwrap();
+    let part = serde_json::from_slice::<Value>(&manifest).unwrap()["parts"][0]["name"].take();
+    std::fs::remove_file(tables.join(part.as_str().unwrap())).unwrap();
+    assert_eq!(run(false)["missing_parts"], json!([part]));
+    assert_eq!(run(false)["missing_parts"], json!([]));
 }

@@ -57,7 +57,7 @@ function arithmeticNotes({ arithmetic_reasons }) {
   return Object.entries(arithmetic_reasons).flatMap(notesOf);
 }
 
-function omissionList({ errors, skipped }) {
+function omissionList({ errors, stale, skipped }) {
   const item = (kind, { count, cause, example }) =>
     element(
       "li",
@@ -72,13 +72,23 @@ function omissionList({ errors, skipped }) {
     ...group,
     cause: `not an image (${group.cause})`,
   }));
-  const all = [...items("failed", errors), ...items("skipped", [...files, ...skipped.others])];
+  const all = [
+    ...items("failed", errors),
+    ...items("stale", stale),
+    ...items("skipped", [...files, ...skipped.others]),
+  ];
   return all.length ? element("ul", {}, ...all) : note("None so far.");
+}
+
+function tableWarnings({ missing_parts, prune_refusal }) {
+  const warnings = missing_parts.map((name) => `The table's part ${name} was missing.`);
+  if (prune_refusal) warnings.push(`Nothing was pruned, because ${prune_refusal}.`);
+  return warnings.map((text) => element("p", { className: "warn" }, text));
 }
 
 /** Shows the response of `/api/jobs/ID`. `devices` comes from `/api/status`. */
 export function renderDetails(job, devices) {
   update($("stages"), ...stageChart(job), ...modelChart(job));
   update($("nodes"), nodeTable(job, devices), ...arithmeticNotes(job));
-  update($("omissions"), omissionList(job.omissions));
+  update($("omissions"), omissionList(job.omissions), ...tableWarnings(job));
 }

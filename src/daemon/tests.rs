@@ -378,6 +378,7 @@ fn assigned(index: u32, counter: u64, content: &[u8], holders: Vec<u16>) -> Task
         content: InputRef::Stored(located(counter, content, vec![]).blob),
         holders: holders.into_iter().map(holder_name).collect(),
         image: None,
+        version: None,
     }
 }
 

@@ -38,6 +38,8 @@
 //!   over HTTP or from a laptop, until someone repairs it.
 //! - **A quorum of inspections.** A silent node does not count. If the shared mount hangs on all
 //!   nodes that have it, such a job may go to the own disk of a node that lacks the mount.
+//! - **A comparison of whole listings.** If the client's node cannot list, a node with an older copy
+//!   of the dataset may do it, and `--prune` then removes good results. The summary names that node.
 //! - **Tables of SDFS files.** They would need a second way to find earlier rows. Images must be in
 //!   a share for a rerun to skip them.
 //! - **Replicated timers.** A new leader begins each wait anew, so an election can add an hour to

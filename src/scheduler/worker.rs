@@ -292,7 +292,7 @@ impl Worker {
         // A task that retries failed inputs may also get a canary, which the job has read
         // successfully before. Reading it again shows whether the dataset is still accessible.
         if let Some((Canary { index, content }, holders)) = assignment.canary {
-            inputs.push(TaskInput { index, content, holders, image: None });
+            inputs.push(TaskInput { index, content, holders, image: None, version: None });
         }
         let mut prefetches = Vec::new();
         for UpcomingJob { job, model, decoding, depth } in assignment.upcoming {

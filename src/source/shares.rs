@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
+use dlc_protocol::parts::hash;
 use dlc_protocol::source::address::{
     S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root, redact,
 };
@@ -159,6 +160,24 @@ impl Shares {
         // reserved for it.
         let bytes_max = if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX };
         store.read_whole(&path, bytes_max).map_err(|error| name_if_missing(address, error))
+    }
+
+    /// Reads like [`Shares::read_address`], and checks that a file still has the `version` with which
+    /// it was listed. This node may have an older copy than the node that has read the list.
+    ///
+    /// # Errors
+    /// The address is not shared, cannot be read, or has another version.
+    pub fn read_entry(&self, address: &str, version: Option<u64>) -> Result<Vec<u8>, SourceError> {
+        let content = self.read_address(address)?;
+        // All nodes see the same bucket and the same server, so those are spared a second request.
+        if let Some(version) = version
+            && !is_url(address)
+            && !is_in_bucket(address)
+            && hash(&self.stamp_address(address)?) != version
+        {
+            return Err(FileError::Changed.into());
+        }
+        Ok(content)
     }
 
     /// Returns the size and revision of the file or S3 object at `address`, which comes from a

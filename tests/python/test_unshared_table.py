@@ -7,12 +7,13 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 from conftest import in_mount_namespace, start_server, wait_until
 
 
-def infer(node, *options, out="disk/tables/new/colors/"):
-    return ["dlc", "--node", node, "infer", "colors.onnx", "photos", "--out", out, *options]
+def infer(node, *options, dataset="photos", out="disk/tables/new/colors/"):
+    return ["dlc", "--node", node, "infer", "colors.onnx", dataset, "--out", out, *options]
 
 
 def run(*words):
@@ -94,3 +95,20 @@ def test_nodes_that_agree_write_the_table_of_a_client_that_lacks_the_path(start_
     assert result.returncode == 0 and "as node" in result.stdout
     assert "_manifest.json" in os.listdir("disk/tables/new/colors")
     wait_until(lambda: not markers("disk"))
+
+
+def test_a_node_with_older_images_computes_no_entry_of_a_list(start_nodes):
+    # The images are beside the tables, so that the node with the disk `own` has a copy of its own.
+    Path("photos").rename("disk/photos")
+    Path("photos").symlink_to("disk/photos")
+    names = [f"{number}.png" for number in range(300)]
+    Path("photos/list.txt").write_text("\n".join(names))
+    for name in names:
+        shutil.copy("photos/00.png", f"photos/{name}")
+    shutil.copytree("disk/photos", "own/photos")
+    for name in names:
+        shutil.copy("photos/01.png", f"photos/{name}")
+    node = start_nodes("own", "own", "disk")
+    result = run(*infer(node, dataset="photos/list.txt", out="disk/tables/t/"))
+    assert result.returncode == 0 and "listed by node n2" in result.stdout
+    assert pq.read_table("disk/tables/t")["label"].to_pylist() == ["green"] * len(names)

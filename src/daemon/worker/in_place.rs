@@ -24,7 +24,7 @@ use dlc_protocol::source::listing::{Locator, SharedFile};
 use dlc_source::{Body, IoThreads, Operation, RootError, Shares, Source, SourceError};
 use dlc_util::compute_threads;
 
-use super::inputs::{InputKey, check_file_size, error_row, unavailable};
+use super::inputs::{InputKey, SharedInput, check_file_size, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
 /// Minimum memory budget for the files and pixels that are being read or decoded, in bytes. A group
@@ -54,9 +54,7 @@ const FAIL_AFTER: Duration = Duration::from_secs(50);
 /// An input to read and decode.
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
-    pub(crate) input: SharedFile,
-    /// The encoded image, if the node has already read it while listing its shard.
-    pub(crate) image: Option<EncodedImage>,
+    pub(crate) input: SharedInput,
     pub(crate) spec: Arc<DecodeSpec>,
 }
 
@@ -72,12 +70,16 @@ enum Origin {
     /// The directory, bucket prefix or file that the job has as its dataset.
     Job(VerifiedRoot),
     /// A complete path or URL from a list file, which needs no root.
-    Address(Arc<str>),
+    Address {
+        address: Arc<str>,
+        /// See [`SharedInput::version`].
+        version: Option<u64>,
+    },
 }
 
 impl Origin {
     fn path(&self) -> &str {
-        let (Origin::Job(VerifiedRoot { path, .. }) | Origin::Address(path)) = self;
+        let (Origin::Job(VerifiedRoot { path, .. }) | Origin::Address { address: path, .. }) = self;
         path
     }
 
@@ -87,7 +89,9 @@ impl Origin {
             return Vec::new();
         }
         let root = match self {
-            Origin::Address(address) => return vec![shares.read_address(address); inputs.len()],
+            Origin::Address { address, version } => {
+                return vec![shares.read_entry(address, *version); inputs.len()];
+            }
             Origin::Job(root) => root,
         };
         match open_verified(shares, root) {
@@ -262,11 +266,8 @@ impl InPlaceReader {
 
     /// Resolves the location of a request's input. If the input cannot be read, records the failure
     /// for the next poll and returns `None`.
-    fn locate(
-        &mut self,
-        ReadRequest { key, input, image, spec }: ReadRequest,
-    ) -> Option<QueuedRead> {
-        match locate_file(&self.sources, input, image) {
+    fn locate(&mut self, ReadRequest { key, input, spec }: ReadRequest) -> Option<QueuedRead> {
+        match locate_file(&self.sources, input) {
             Ok(file) => Some(QueuedRead { key, file, spec, is_alone: false }),
             Err(failure) => {
                 self.finished.push(FinishedRead { key, decoded: Err(failure) });
@@ -382,16 +383,12 @@ fn open_verified(shares: &Shares, root: &VerifiedRoot) -> Result<Source, RootErr
 }
 
 /// Determines where to read `input`. The error is the outcome of an input that cannot be read now.
-fn locate_file(
-    sources: &JobSources,
-    input: SharedFile,
-    image: Option<EncodedImage>,
-) -> Result<LocatedFile, Outcome> {
-    let SharedFile { job, index, locator, .. } = input;
+fn locate_file(sources: &JobSources, input: SharedInput) -> Result<LocatedFile, Outcome> {
+    let SharedInput { file: SharedFile { job, index, locator, .. }, image, version } = input;
     let locator = locator.map_err(error_row)?;
     let root = sources.verified_root(job).map_err(|fault| Outcome::Postponed(fault.to_string()))?;
     let origin = match &locator {
-        Locator::Address(address) => Origin::Address(address.clone()),
+        Locator::Address(address) => Origin::Address { address: address.clone(), version },
         _ => Origin::Job(root),
     };
     let downloaded = match locator.url() {

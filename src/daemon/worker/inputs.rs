@@ -41,7 +41,17 @@ pub(crate) enum Fetched {
     /// The decoded image of an SDFS file, or the reason why it could not be read or decoded.
     Decoded(Decoded),
     /// An input in a share, which the caller still has to read and decode.
-    InPlace(SharedFile, Option<EncodedImage>),
+    InPlace(SharedInput),
+}
+
+/// An input in a share.
+#[derive(Clone)]
+pub(crate) struct SharedInput {
+    pub(crate) file: SharedFile,
+    /// The encoded image, if the node has already read it while listing its shard.
+    pub(crate) image: Option<EncodedImage>,
+    /// See [`TaskInput::version`].
+    pub(crate) version: Option<u64>,
 }
 
 /// Identifies the content of an input.
@@ -76,8 +86,7 @@ pub(crate) struct InputKey {
 /// An input, with the information that is needed to read it.
 pub(crate) enum LocatedInput {
     Stored(LocatedBlob),
-    /// A file in a share, with its image if that was read while listing its shard.
-    Shared(SharedFile, Option<EncodedImage>),
+    Shared(SharedInput),
 }
 
 impl LocatedInput {
@@ -89,14 +98,18 @@ impl LocatedInput {
                 blob: blob.clone(),
                 holders: own_holders.collect(),
             }),
-            InputRef::Shared(file) => LocatedInput::Shared(file.clone(), input.image.clone()),
+            InputRef::Shared(file) => LocatedInput::Shared(SharedInput {
+                file: file.clone(),
+                image: input.image.clone(),
+                version: input.version,
+            }),
         }
     }
 
     pub(crate) fn id(&self) -> InputId {
         match self {
             LocatedInput::Stored(file) => InputId::Stored(file.blob.id),
-            LocatedInput::Shared(file, _) => InputId::Shared(file.clone()),
+            LocatedInput::Shared(input) => InputId::Shared(input.file.clone()),
         }
     }
 }
@@ -152,8 +165,8 @@ pub(crate) fn read_and_decode(
                 fetched.insert(position, Fetched::Decoded(decoded));
             }
             LocatedInput::Stored(_) => {}
-            LocatedInput::Shared(file, image) => {
-                fetched.insert(position, Fetched::InPlace(file.clone(), image.clone()));
+            LocatedInput::Shared(input) => {
+                fetched.insert(position, Fetched::InPlace(input.clone()));
             }
         }
     }

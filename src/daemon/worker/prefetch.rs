@@ -149,6 +149,7 @@ mod tests {
                 ..test_fixtures::inputs(1).remove(0)
             }),
             image: None,
+            version: None,
             holders: Vec::new(),
         }
     }

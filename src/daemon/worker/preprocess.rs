@@ -319,8 +319,8 @@ impl PreprocessThread {
             let key = preparation.key(inputs[position].id());
             match fetched {
                 Fetched::Decoded(decoded) => self.deliver(FinishedRead { key, decoded }),
-                Fetched::InPlace(input, image) => {
-                    requests.push(ReadRequest { key, input, image, spec: spec.clone() })
+                Fetched::InPlace(input) => {
+                    requests.push(ReadRequest { key, input, spec: spec.clone() })
                 }
             }
         }

@@ -138,6 +138,13 @@ impl Identity {
         Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
     }
 
+    /// Returns the `content` of a list's entry. Returns `None` if that is unknown, and for any other
+    /// kind of input.
+    pub fn version_of_entry(&self) -> Option<u64> {
+        let is_known = self.kind == IdentityKind::Entry && self.content != Identity::UNKNOWN;
+        is_known.then_some(self.content)
+    }
+
     /// Returns the `content` of a URL, whose image is assumed never to change.
     pub fn content_of_url() -> u64 {
         hash(&())

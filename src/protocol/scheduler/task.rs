@@ -57,6 +57,9 @@ pub struct TaskInput {
     pub holders: Vec<NodeId>,
     /// The image itself, if the node has read it together with its shard.
     pub image: Option<EncodedImage>,
+    /// For an entry of a list, the [version](crate::parts::Identity::content) that its row will
+    /// record, if that is known. The address in `content` has no stamp of its own.
+    pub version: Option<u64>,
 }
 
 /// The bytes of an image file. Clones share the bytes.

@@ -255,6 +255,12 @@ impl ListedFile {
         if is_url(address) { entry.with_url_revision(self.truth.as_deref()) } else { entry }
     }
 
+    /// Returns whether this is an entry of a list whose row records the version of a local file.
+    pub fn is_versioned_entry(&self) -> bool {
+        let Ok(Locator::Address(address)) = &self.locator else { return false };
+        self.identity.is_some() && address.starts_with('/')
+    }
+
     /// Returns the identity and name by which the input's earlier row is looked up, if the job has
     /// `--out DIR/`.
     pub fn named_identity(&self) -> Option<NamedIdentity> {

@@ -14,8 +14,8 @@ pub(crate) const CHECK_PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) struct Readers {
     /// The readers, in order of their names.
     nodes: Vec<NodeId>,
-    /// The number of other nodes that are still loading the model or checking the source.
-    starting: usize,
+    /// The other nodes that are still loading the model or checking the source.
+    starting: Vec<NodeId>,
     /// One of those nodes that has access to the source, and whose first load is under way.
     loading: Option<NodeId>,
     /// The nodes that get no new inputs until they have written their rows.
@@ -25,7 +25,7 @@ pub(crate) struct Readers {
 impl Readers {
     pub(crate) fn new(
         nodes: Vec<NodeId>,
-        starting: usize,
+        starting: Vec<NodeId>,
         loading: Option<NodeId>,
         blocked: BTreeSet<NodeId>,
     ) -> Readers {
@@ -46,6 +46,10 @@ impl Readers {
         self.nodes.binary_search(node).is_ok()
     }
 
+    pub(crate) fn is_starting(&self, node: &NodeId) -> bool {
+        self.starting.contains(node)
+    }
+
     /// Returns a node that will be a reader once it has loaded the model.
     pub(crate) fn loading(&self) -> Option<&NodeId> {
         self.loading.as_ref()
@@ -54,11 +58,11 @@ impl Readers {
     /// Returns whether an input that has been unreadable since `first_failure` must wait for a node
     /// that is still starting, and may be the only node that can read it.
     pub(crate) fn is_one_awaited(&self, now: Time, first_failure: Time) -> bool {
-        self.loading.is_some() || self.starting > 0 && now < first_failure + CHECK_PATIENCE
+        self.loading.is_some() || !self.starting.is_empty() && now < first_failure + CHECK_PATIENCE
     }
 
     /// Returns the number of readers, including the nodes that are still starting.
     pub(crate) fn expected_count(&self) -> usize {
-        self.nodes.len() + self.starting
+        self.nodes.len() + self.starting.len()
     }
 }

@@ -13,6 +13,8 @@ use super::Inputs;
 pub(super) struct Dataset {
     /// The number of shards. With 0, the images are loose files.
     pub(super) shards: u32,
+    /// Whether the shards are lists of files.
+    pub(super) has_lists: bool,
     /// The size of each shard.
     pub(super) shard_bytes: u64,
     /// The number of ranges in each shard, or of pages of loose files.
@@ -39,7 +41,7 @@ impl Dataset {
     /// Describes shards of 1 GiB, which are too large for the leader to batch several into one
     /// read.
     pub(super) fn new(shards: u32, ranges: u32, images: u32) -> Dataset {
-        Dataset { shards, shard_bytes: 1 << 30, ranges, images, damage: None }
+        Dataset { shards, has_lists: false, shard_bytes: 1 << 30, ranges, images, damage: None }
     }
 
     pub(super) fn image_count(&self) -> usize {
@@ -47,7 +49,8 @@ impl Dataset {
     }
 
     pub(super) fn inputs(&self) -> Inputs {
-        let glob = (self.shards > 0).then(|| "*.tar".into());
+        let extension = if self.has_lists { "csv" } else { "tar" };
+        let glob = (self.shards > 0).then(|| format!("*.{extension}"));
         Inputs::selected("/data", Selection { glob, ..Selection::default() })
     }
 
@@ -82,9 +85,13 @@ impl Dataset {
         let name = if self.shards > 0 { format!("{shard}.tar") } else { "images".into() };
         let stamp = FileStamp { bytes: self.shard_bytes, revision: 0 };
         let file = FilePart::whole(RelativePath(name.as_bytes().into()), stamp);
-        let mut page = ListedPage { has_images: self.shards > 0, ..ListedPage::default() };
+        let has_images = self.shards > 0 && !self.has_lists;
+        let mut page = ListedPage { has_images, ..ListedPage::default() };
         for member in range * self.images..(range + 1) * self.images {
-            let locator = Ok(Locator::Bytes(file.part(member.into(), 1)));
+            let locator = Ok(match self.has_lists {
+                true => Locator::Address(format!("/data/{member}.png").into()),
+                false => Locator::Bytes(file.part(member.into(), 1)),
+            });
             page.files.push(ListedFile::new(format!("{name}/{member}"), locator));
         }
         if self.damage == Some(Damage::Reordered) {

@@ -61,7 +61,8 @@ enum Command {
     CatchUp,
 
     /// `data [shards=N] [ranges=N] images=N` fills `/data` with shards, each with ranges of that
-    /// many images. Without shards, the ranges are pages of loose files.
+    /// many images. Without shards, the ranges are pages of loose files. With `lists=true`, the shards
+    /// are lists.
     Data {
         #[arg(key, optional)]
         shards: u32,
@@ -69,6 +70,8 @@ enum Command {
         ranges: Option<u32>,
         #[arg(key)]
         images: u32,
+        #[arg(key, optional)]
+        lists: bool,
     },
     /// `damage denied|reordered` changes `/data`. See [`Damage`].
     Damage(String),
@@ -203,8 +206,9 @@ impl Runner {
             Command::CatchUp => {
                 self.cluster.jobs = self.unapplied.take().ok_or("the leader is not behind")?
             }
-            Command::Data { shards, ranges, images } => {
-                self.cluster.dataset = Dataset::new(*shards, ranges.unwrap_or(1), *images)
+            Command::Data { shards, ranges, images, lists } => {
+                self.cluster.dataset = Dataset::new(*shards, ranges.unwrap_or(1), *images);
+                self.cluster.dataset.has_lists = *lists;
             }
             Command::Damage(kind) => self.cluster.dataset.damage = Some(parse_damage(kind)?),
             Command::Submit { inputs, batch, output, via } => {

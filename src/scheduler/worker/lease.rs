@@ -35,6 +35,7 @@ impl LeasedInput {
             content: content.clone(),
             holders: holders.clone(),
             image: self.image.clone(),
+            version: head.identity.and_then(|identity| identity.version_of_entry()),
         }
     }
 }

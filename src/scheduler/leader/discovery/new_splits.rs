@@ -34,6 +34,8 @@ pub(super) struct NewSplit {
     read: Option<ReadId>,
     /// The count and digest of the inputs, if they need not be listed one by one.
     summary: Option<RangeSummary>,
+    /// Whether `node` has found the versions of files that a list names.
+    has_versions: bool,
     is_proposed: bool,
 }
 
@@ -48,7 +50,8 @@ pub(super) struct Finder {
 impl NewSplit {
     /// Describes a `page` of the root that `node` has listed from `cursor`.
     pub(super) fn of_root(node: NodeId, cursor: Cursor, page: ListedPage) -> NewSplit {
-        NewSplit { node, cursor, page, read: None, summary: None, is_proposed: false }
+        let has_versions = page.files.iter().any(ListedFile::is_versioned_entry);
+        NewSplit { node, cursor, page, read: None, summary: None, has_versions, is_proposed: false }
     }
 
     /// Describes the range of a shard that `node` has read from `cursor`.
@@ -85,7 +88,8 @@ impl NewSplit {
         assert!(!self.is_proposed, "the split is proposed twice");
         self.is_proposed = true;
         let findings = self.page.findings.clone();
-        let lister = (id == CursorId::ROOT).then(|| self.node.clone());
+        // The reader of a list has decided which of its files a table computes again.
+        let lister = (id == CursorId::ROOT || self.has_versions).then(|| self.node.clone());
         LoggedSplit { job, id, cursor: self.cursor.clone(), count, content, findings, lister }
     }
 }

@@ -9,6 +9,10 @@
 //! grows by one each time that it runs out of inputs, so it has as many reads in flight as its rate
 //! needs.
 //!
+//! A list is read like a shard. Its reader also finds the versions of the files that it names, which
+//! decide what a table computes again. That is a part of [listing](super::listing), so the client's
+//! node reads the lists of a job with a table.
+//!
 //! A shard that cannot be read is retried like an input, to [tell](crate::leader::blame) a bad shard
 //! from an outage.
 
@@ -19,7 +23,9 @@ use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::leases::LeasedRead;
 use dlc_protocol::scheduler::splits::{ReadOrder, ReadReply, ShardRead};
+use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::source::listing::{Cursor, CursorId, PAGE_SHARDS_MAX, ReadId};
+use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::{NodeId, Term, Time};
 
 use super::new_splits::{NewSplit, NewSplits, keeps_order};
@@ -30,7 +36,7 @@ use crate::leader::context::Context;
 use crate::leader::input_kind::InputKind;
 use crate::leader::leases::Leases;
 use crate::leader::outbox::SchedulerOutput;
-use crate::leader::readers::Readers;
+use crate::leader::readers::{CHECK_PATIENCE, Readers};
 use crate::state::{Job, Listing, Split};
 use crate::worker::{SHARD_BATCH_BYTES, WINDOW_MAX};
 
@@ -85,6 +91,8 @@ pub(super) struct ShardReads {
     blame: Blame<Target>,
     /// The node, the shard and the cause of the latest failed read, as text for the user.
     last_failure: Option<String>,
+    /// When the leader has begun to plan reads, which limits the wait for the client's node.
+    started: Option<Time>,
 }
 
 impl ShardReads {
@@ -146,20 +154,20 @@ impl ShardReads {
         self.pending.entry(id).or_insert(read)
     }
 
-    /// Decides which node among `readers` should read each of the shard ranges `targets`.
+    /// Decides which node should read each of the unread ranges of shards.
     fn group_by_reader(
         &self,
         now: Time,
-        job: &Job,
-        readers: &Readers,
-        targets: Vec<Target>,
+        demand: &Demand,
+        list_reader: Option<&NodeId>,
     ) -> UnreadTargets {
+        let Demand { job, readers, .. } = *demand;
         let mut unread = UnreadTargets::default();
         let keeps_order = keeps_order(job, readers);
-        for target in targets {
+        for target in self.unread_targets(demand) {
             if self.blame.has_failed(target) {
                 if let Some(reader) = self.blame.next_reader(now, readers, target) {
-                    unread.retries.entry(reader).or_default().push_back(target);
+                    unread.reserved.entry(reader).or_default().push_back(target);
                 }
                 continue;
             }
@@ -167,6 +175,10 @@ impl ShardReads {
                 unread.unowned.push_back(target);
                 continue;
             };
+            if let Some(reader) = list_reader {
+                unread.reserved.entry(reader.clone()).or_default().push_back(target);
+                continue;
+            }
             match self.last_readers.get(&shard) {
                 Some(reader) if readers.has(reader) && !keeps_order => {
                     unread.begun.entry(reader.clone()).or_default().push_back(target)
@@ -216,8 +228,8 @@ impl ShardReads {
 /// The ranges of shards that need a reader, in the order in which nodes take them.
 #[derive(Default)]
 struct UnreadTargets {
-    /// The ranges that could not be read, by the node that should try next.
-    retries: BTreeMap<NodeId, VecDeque<Target>>,
+    /// The ranges that only one node may read: its lists, and the retries that are its turn.
+    reserved: BTreeMap<NodeId, VecDeque<Target>>,
     /// The ranges that were read before, and whose inputs no node owns any more.
     unowned: VecDeque<Target>,
     /// The shards that a reader has begun, by that reader.
@@ -229,8 +241,8 @@ struct UnreadTargets {
 impl UnreadTargets {
     /// Returns the queue from which `node` should take the next range of a shard to read.
     fn queue_for(&mut self, node: &NodeId, reads: &ShardReads) -> Option<&mut VecDeque<Target>> {
-        if let Some(retries) = self.retries.get_mut(node).filter(|queue| !queue.is_empty()) {
-            return Some(retries);
+        if let Some(reserved) = self.reserved.get_mut(node).filter(|queue| !queue.is_empty()) {
+            return Some(reserved);
         }
         if !self.unowned.is_empty() {
             return Some(&mut self.unowned);
@@ -293,14 +305,14 @@ impl ShardReads {
     pub(super) fn plan(&mut self, ctx: &mut Context, demand: &Demand) {
         let Demand { job, readers, .. } = *demand;
         self.forget_stale(ctx, demand);
+        let list_reader = self.choose_list_reader(ctx, demand);
         // Each round gives one shard batch to every node whose window has room.
         loop {
             let nodes = self.nodes_with_room(demand);
             if nodes.is_empty() {
                 return;
             }
-            let mut unread =
-                self.group_by_reader(ctx.now, job, readers, self.unread_targets(demand));
+            let mut unread = self.group_by_reader(ctx.now, demand, list_reader);
             let count_before = self.pending.len();
             for node in &nodes {
                 self.request_batch(job, readers, node, &mut unread);
@@ -309,6 +321,29 @@ impl ShardReads {
                 return;
             }
         }
+    }
+
+    /// Returns the client's node, if the job's shards may be lists of local files, and that node is a
+    /// reader or may soon be one.
+    fn choose_list_reader<'a>(
+        &mut self,
+        ctx: &mut Context,
+        demand: &Demand<'a>,
+    ) -> Option<&'a NodeId> {
+        let Demand { job, listing, kind, readers, .. } = *demand;
+        // A Parquet file may be a list until its first range turns out to have images.
+        let may_be_list =
+            kind == InputKind::Objects && listing.source.selection.format() != Format::Tar;
+        if !may_be_list || job.writing.is_none() || is_in_bucket(&listing.source.root) {
+            return None;
+        }
+        let node = job.spec.client_node.as_ref()?;
+        let deadline = *self.started.get_or_insert(ctx.now) + CHECK_PATIENCE;
+        if readers.is_starting(node) && ctx.now < deadline {
+            ctx.outbox.wake_at(deadline);
+            return Some(node);
+        }
+        readers.has(node).then_some(node)
     }
 
     /// Forgets the reads and the failures that no longer matter, and the expired backoffs.

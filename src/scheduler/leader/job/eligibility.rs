@@ -56,14 +56,14 @@ impl ActiveJob {
 
     pub(super) fn readers(&self, nodes: &Nodes) -> Readers {
         let mut readers = Vec::new();
-        let mut starting = 0;
+        let mut starting = Vec::new();
         let mut loading = None;
         for (name, node) in nodes.iter() {
             // A node whose task is late may hang forever, and no input must wait for it.
             if self.can_run_on(name, node) && !node.is_late() {
                 readers.push(name.clone());
             } else if self.is_starting_on(name, node) {
-                starting += 1;
+                starting.push(name.clone());
                 let has_dataset =
                     matches!(node.access(self.id()), Some(Access::Ready | Access::Unconfirmed(_)));
                 if has_dataset && !self.failed_loaders.contains(name) {

@@ -7,7 +7,7 @@ use crate::leader::discovery::Pages;
 use crate::tests::one_job;
 
 fn readers() -> Readers {
-    Readers::new(vec![node("a"), node("b")], 0, None, BTreeSet::new())
+    Readers::new(vec![node("a"), node("b")], Vec::new(), None, BTreeSet::new())
 }
 
 /// Reports that input 0 has failed on the node `name`. Returns whether it gets an error row.

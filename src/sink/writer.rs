@@ -271,6 +271,9 @@ impl Writer {
         let next = if is_final { State::Ended } else { State::Admission(Box::default()) };
         if let State::Session(mut session) = std::mem::replace(&mut self.state, next) {
             let lease = &mut session.destination.lease;
+            if is_refused && !lease.record.is_confirmed {
+                lease.record.restore_settings();
+            }
             if is_refused {
                 // If this fails, the next run waits for the table lease to expire.
                 lease.release(None);

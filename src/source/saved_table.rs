@@ -5,6 +5,7 @@ pub(crate) mod files;
 mod manifest;
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use dlc_protocol::encoding::json::{self, JsonKind};
@@ -16,6 +17,8 @@ use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, PartIndex};
 use dlc_table::{ReadError, TableFile, TableFormat, TableReader};
 
 use self::files::{OpenError, TableFiles};
+use self::manifest::Manifest;
+use crate::directory::Root;
 use crate::error::SourceError;
 use crate::store::Store;
 
@@ -94,6 +97,12 @@ impl SavedTable {
         Ok(table)
     }
 
+    /// Returns the warning of the results of vanished inputs in the local `directory`, if that is a
+    /// table with such results.
+    pub fn vanished_warning(directory: &Path) -> Option<VanishedWarning> {
+        Manifest::read(&Root::local(directory).ok()?).ok()??.vanished_warning()
+    }
+
     /// Returns what the newest file and the manifest say about the table's job.
     ///
     /// # Errors
@@ -117,7 +126,7 @@ impl SavedTable {
         job.rows = manifest.rows;
         job.is_unfinished = !manifest.complete;
         job.has_earlier_models = !manifest.earlier_models.is_empty();
-        job.vanished = VanishedWarning::new(manifest.vanished).filter(|_| !manifest.append);
+        job.vanished = manifest.vanished_warning();
         Ok(job)
     }
 

@@ -36,6 +36,17 @@ def test_another_connection_reads_the_parts_of_a_job(node, cluster):
     assert pq.read_table("tables/colors").num_rows == 12
 
 
+def test_wait_summarizes_a_table_with_error_rows(node, cluster):
+    Path("photos/broken.png").write_text("no image")
+    cluster.submit("colors.onnx", "./photos", out="tables/colors")
+    subprocess.run(["dlc", "--node", node, "wait", "0"], capture_output=True)
+    Path("photos/00.png").unlink()
+    cluster.submit("colors.onnx", "./photos", out="tables/colors")
+    ended = subprocess.run(["dlc", "--node", node, "wait", "1"], capture_output=True, text=True)
+    assert ended.returncode == 3
+    assert all(text in ended.stderr for text in ["1 vanished", "--prune", "listed by node n3"])
+
+
 def test_encoded_images_are_uploaded_for_the_duration_of_the_job(node, cluster, monkeypatch):
     images = [Path(f"photos/{number:02}.png").read_bytes() for number in range(11, -1, -1)]
     expected = COLORS[::-1] * 4

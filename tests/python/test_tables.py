@@ -373,6 +373,40 @@ def test_python_prints_the_summary_of_the_command_line(capsys):
     assert count_summaries("table/ has 12 rows: 12 computed") == 1
 
 
+@pytest.mark.parametrize("option", ["--append", "--allow-change=dataset"])
+def test_a_run_without_inputs_leaves_the_settings_as_they_were(option):
+    write_images("images", 1)
+    run("images")
+    Path("empty.txt").touch()
+    run("empty.txt", option, status=1)
+    assert run("images", "--prune")["unchanged"] == 1
+
+
+@pytest.mark.parametrize("intact_bytes, zeros", [(1100, 0), (540, 2 << 20)])
+def test_a_sample_that_is_cut_off_keeps_its_result(intact_bytes, zeros):
+    with tarfile.open("0.tar", "w", format=tarfile.USTAR_FORMAT) as archive:
+        for name, content in [("1.png", png(1)), ("1.txt", b"cat")]:
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+    options = [] if zeros else ["--keep", "txt"]
+    run("0.tar", *options)
+    before = read_rows("table")
+    Path("0.tar").write_bytes(Path("0.tar").read_bytes()[:intact_bytes] + bytes(zeros))
+    assert run_with_faults("0.tar", *options)["stale"] == 1
+    assert [row for row in read_rows("table") if not row["error"]] == before
+
+
+def test_a_table_that_is_read_as_a_list_warns_of_vanished_inputs():
+    write_images("images", 1, 2)
+    paths = [str(path.absolute()) for path in Path("images").iterdir()]
+    for count in [2, 1]:
+        Path("list.txt").write_text("\n".join(paths[:count]))
+        run("list.txt")
+    again = infer_command("table/", "--column", "file", out="rows.parquet")
+    assert "1 result of vanished" in subprocess.run(again, capture_output=True, text=True).stderr
+
+
 def test_a_url_is_requested_again_only_for_new_values_and_never_loses_its_result():
     requests = []
 

@@ -219,49 +219,47 @@ pub(crate) fn check_completed(ended: &JobSummary) -> Result<(), CommandError> {
     }
 }
 
-/// Returns the closing message for a completed job. Fails if the job has error rows, or as
-/// [`check_table`] does.
+/// Returns the summary of a completed job. Fails if the job has error rows, or as [`check_table`]
+/// does. The summary then goes to standard error.
 fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
-    let JobSummary { info, stats, .. } = ended;
-    let JobStats { job, count: rows, errors, .. } = *stats;
-    if let Some((parts, _)) = &info.parts {
+    let text = summarize(ended);
+    if let Err(error) = check_rows(ended) {
+        notice(&text);
+        return Err(error);
+    }
+    Ok(text)
+}
+
+fn check_rows(ended: &JobSummary) -> Result<(), CommandError> {
+    if let Some((parts, _)) = &ended.info.parts {
         check_table(ended, &parts.root)?;
     }
-    let listers = summary::name_listers(ended);
-    let moved_to = ended.rows_moved_to.as_ref();
-    if errors > 0 {
-        if let Some(limit) = stages::describe_limit(&ended.stages.total) {
-            notice(&format!("the job was {limit}"));
-        }
-        if !listers.is_empty() {
-            notice(listers.trim_start());
-        }
-        let place = match moved_to {
-            Some(place) => format!("they went to {place}"),
-            None => format!("`results {job} FILE` writes them"),
-        };
-        return Err(JobError::ErrorRows { job, errors, rows, place }.into());
+    match ended.stats {
+        JobStats { errors: 0, .. } => Ok(()),
+        JobStats { job, errors, .. } => Err(JobError::ErrorRows { job, errors }.into()),
     }
-    let count = counted(rows, "row");
-    let mut text = match moved_to {
-        Some(place) => format!("Job {job} has ended, and its {count} went to {place}"),
-        None => format!("Job {job} has ended: `results {job} FILE` writes its {count}"),
+}
+
+fn summarize(ended: &JobSummary) -> String {
+    let JobSummary { info, stats, rows_moved_to, .. } = ended;
+    let job = info.job;
+    let count = counted(stats.count, "row");
+    let mut text = match (&info.parts, rows_moved_to) {
+        (Some((parts, _)), _) => {
+            let table = summary::of_parts(ended, &parts.root, stats.seconds);
+            format!("Job {job} has ended. {table}{}", summary::locate_table(ended))
+        }
+        (None, Some(place)) => format!("Job {job} has ended, and its {count} went to {place}"),
+        (None, None) => format!("Job {job} has ended: `results {job} FILE` writes its {count}"),
     };
-    if let Some((parts, _)) = &info.parts {
-        text = format!(
-            "Job {job} has ended. {}",
-            summary::of_parts(ended, &parts.root, stats.seconds)
-        );
-        text += &summary::locate_table(ended);
-    }
-    text += &listers;
-    if info.accuracy.is_some() && moved_to.is_none() {
+    text += &summary::name_listers(ended);
+    if info.accuracy.is_some() && rows_moved_to.is_none() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
     }
     if let Some(limit) = stages::describe_limit(&ended.stages.total) {
         text += &format!("\nIt was {limit}");
     }
-    Ok(text)
+    text
 }
 
 /// Returns one line for each cause of error rows, stale results, skipped paths or warnings, below
@@ -343,10 +341,10 @@ enum JobError {
     Cancelled { job: JobId, out: String, rows: u64, inputs: u64 },
     /// The job of `wait` has completed, but some of its rows are errors.
     #[error(
-        "job {job} has completed, with errors in {} of its {} rows: {place} with their reasons",
-        HumanCount(*.errors), HumanCount(*.rows)
+        "job {job} has completed, with errors in {}: the column `error` has the reasons",
+        counted(*.errors, "row")
     )]
-    ErrorRows { job: JobId, errors: u64, rows: u64, place: String },
+    ErrorRows { job: JobId, errors: u64 },
     /// A job has written its table, and has kept earlier results for inputs that it could not read.
     #[error(
         "{out} has {}, whose {} could not be read. Each keeps its earlier result. Make the \
@@ -362,8 +360,8 @@ enum JobError {
     ChangedInputs { out: String, names: String },
     /// A job with `--prune` has not seen its whole dataset.
     #[error(
-        "--prune has removed nothing from {out}, because {reason}. Repair or delete that, and run \
-         the same command again"
+        "--prune has removed nothing from {out}, because {reason}. Repair that, and run the same \
+         command again"
     )]
     PruneRefused { out: String, reason: String },
 }

@@ -163,7 +163,7 @@ pub struct RowOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum TableOptionError {
     /// This option was given without `out`.
-    #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, because only the cluster writes those")]
+    #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, with a final slash")]
     NeedsTable(&'static str),
     /// `limit` was given with `out`, whose table must cover the whole dataset.
     #[error(

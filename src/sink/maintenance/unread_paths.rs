@@ -124,7 +124,9 @@ impl UnreadPaths {
                 return Some(format!("{file} cannot be read ({reason})"));
             }
             if *has_results {
-                return Some(format!("the directory {file} is empty, and may lack its mount"));
+                return Some(format!(
+                    "the directory {file} is empty (mount it, or delete it if its images are gone)"
+                ));
             }
         }
         None

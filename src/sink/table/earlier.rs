@@ -311,11 +311,16 @@ impl EarlierRows {
         // With `--append`, a row keeps its name and its true label, whichever dataset has its image.
         let is_current =
             is_same_image && (self.is_appending || is_same(input.revision, row.first.revision));
+        let has_become_known =
+            row.first.content == Identity::UNKNOWN && input.content != Identity::UNKNOWN;
         let state = if is_current && row.is_lasting() {
             InputState::Unchanged
         } else if row.is_error {
             // The cause may be gone even if the file is the same, so every run tries again.
             InputState::Failed
+        } else if self.is_appending && has_become_known {
+            // The result is never replaced, so a conflict would fail every later run.
+            InputState::Unchanged
         } else if self.is_appending {
             InputState::Conflicting
         } else if is_same_image {

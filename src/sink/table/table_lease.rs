@@ -67,6 +67,9 @@ pub(crate) struct TableLeaseRecord {
     /// starts again.
     pub(crate) table: Option<PartsSummary>,
     pub(crate) settings: Settings,
+    /// The settings before this run, if the table had parts then.
+    #[serde(default)]
+    pub(crate) earlier_settings: Option<Settings>,
     /// The counts of a completed run. Set once the run has surveyed the table.
     pub(crate) summary: Option<RunSummary>,
     /// The [`path_rows`](crate::maintenance::survey::Findings::path_rows) of the run's survey.
@@ -98,6 +101,14 @@ impl TableLeaseRecord {
     /// Returns whether the run has written its complete manifest, and has ended.
     pub(crate) fn has_completed(&self) -> bool {
         self.table.as_ref().is_some_and(|table| table.run.is_some())
+    }
+
+    /// Withdraws the options of a run that has failed without a row. A mistyped dataset would
+    /// otherwise become the table's dataset, and a failed `--append` would last.
+    pub(crate) fn restore_settings(&mut self) {
+        if let Some(settings) = self.earlier_settings.take() {
+            self.settings = settings;
+        }
     }
 
     /// Returns a key that orders the lease records of one run by how far the run has come.
@@ -406,7 +417,7 @@ impl TableLease {
                 self.record.summary = earlier.summary;
                 self.record.path_rows = earlier.path_rows;
                 self.record.missing_parts = earlier.missing_parts;
-                self.record.settings.dataset_format = earlier.settings.dataset_format;
+                self.record.settings = earlier.settings;
                 self.save_record();
             }
         }

@@ -138,7 +138,8 @@ impl Admission {
                     return Err(WriteError::ForeignManifest);
                 }
                 if let Some(settings) = recorded_settings(storage, contents)? {
-                    record.settings = settings.continued(orders)?;
+                    record.settings = settings.clone().continued(orders)?;
+                    record.earlier_settings = Some(settings);
                 } else if let Some(settings) = manifest.and_then(|manifest| manifest.settings)
                     && let Ok(settings) = settings.continued(orders)
                 {
@@ -239,6 +240,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> TableLeaseRecord {
         missing_parts: MissingParts::default(),
         pending_deletions: BTreeSet::new(),
         settings: Settings::new(orders),
+        earlier_settings: None,
     }
 }
 

@@ -10,6 +10,7 @@ use crate::maintenance::replacement::Replacement;
 use crate::maintenance::survey::{Findings, Survey};
 use crate::orders::{Completion, Goal};
 use crate::storage::contents::{IfForeign, Lister};
+use crate::table::Part;
 use crate::table::destination::{Destination, Editor};
 use crate::table::manifest;
 
@@ -104,6 +105,9 @@ fn record_findings(editor: &mut Editor, Findings { summary, path_rows, .. }: &Fi
 /// Queues the last changes of a run: writes the manifest if the job has completed, and releases the
 /// lease. Before the manifest, it takes as many calls as `lister` needs.
 fn finish(editor: &mut Editor, lister: &mut Lister) -> Result<(), WriteError> {
+    if !has_found_inputs(editor.destination) {
+        editor.destination.lease.record.restore_settings();
+    }
     let Destination { lease, table, .. } = editor.destination;
     let (Goal::Complete(completion), Some(_)) = (&editor.orders.goal, &lease.record.summary) else {
         // The parts stay for the next run, but no new manifest may call them complete.
@@ -119,6 +123,13 @@ fn finish(editor: &mut Editor, lister: &mut Lister) -> Result<(), WriteError> {
         return Ok(());
     }
     publish_manifest(editor.destination, &contents.parts, completion)
+}
+
+/// Returns whether the run has written a row of an input, or has completed with such rows.
+fn has_found_inputs(destination: &Destination) -> bool {
+    let summary = destination.lease.record.summary.as_ref();
+    summary.is_some_and(|summary| summary.current_rows() > 0)
+        || destination.own_parts().any(Part::has_inputs)
 }
 
 fn publish_manifest(

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::parts::DestinationFile;
+use dlc_protocol::results::VanishedWarning;
 use dlc_protocol::source::listing::RelativePath;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -29,9 +30,9 @@ pub(super) struct Manifest {
     pub(super) rows: Option<u64>,
     /// The number of results whose inputs have vanished.
     #[serde(default)]
-    pub(super) vanished: u64,
+    vanished: u64,
     #[serde(default)]
-    pub(super) append: bool,
+    append: bool,
     #[serde(default)]
     pub(super) options: Options,
     #[serde(default)]
@@ -58,6 +59,10 @@ impl Manifest {
             Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => Ok(None),
             Err(cause) => Err(ManifestError::Unreadable(cause)),
         }
+    }
+
+    pub(super) fn vanished_warning(&self) -> Option<VanishedWarning> {
+        VanishedWarning::new(self.vanished).filter(|_| !self.append)
     }
 
     /// Returns the names of the table's parts, or `None` unless the table is complete.

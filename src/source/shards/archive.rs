@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use dlc_image::FILE_BYTES_MAX;
 use dlc_protocol::source::listing::{ByteRange, FilePart, PAGE_BYTES_MAX, RelativePath};
 use dlc_protocol::source::selection::Selection;
+use dlc_table::Value;
 
 use self::header::{BLOCK_BYTES, Header, MemberKind, read_header, read_padding};
 use self::members::{LABEL_EXTENSION, MemberError, Members};
@@ -21,7 +22,9 @@ use self::sidecars::{Member, has_several_dots, split_key, stem, strip_extension}
 use super::columns::SEARCHED_BYTES;
 use super::error::ShardError;
 use super::reader::SectionReader;
-use super::section::{Content, HELD_BYTES_MAX, KEPT_BYTES_MAX, Position, SECTION_BYTES, Section};
+use super::section::{
+    Content, HELD_BYTES_MAX, KEPT_BYTES_MAX, Position, SECTION_BYTES, Sample, Section,
+};
 use crate::content::ContentError;
 use crate::image_files::{HEADER_BYTES, is_image_header};
 use crate::names::{has_data_extension, has_image_extension, is_ignored_name};
@@ -89,11 +92,31 @@ pub(super) fn read_section(
     scan.section.is_compressed = scan.reader.is_compressed();
     scan.section.read_bytes = scan.reader.stored_offset();
     let members = std::mem::take(&mut scan.members);
-    let push = |sample| scan.section.push(sample, file.path.0.len());
+    let is_damaged = end.is_err() || scan.section.damage.is_some();
+    let may_replace_results = source.selection.run.is_some_and(|run| run.is_repeated);
+    let push = |mut sample: Sample| {
+        // A failure to read must not replace a result (guarantee P20).
+        if is_damaged && may_replace_results && may_be_incomplete(&sample) {
+            let cause = "the damage of its archive may have cut off a part of this sample".into();
+            sample = Sample::bare(Content::Malformed { name: sample.content.name(), cause });
+        }
+        scan.section.push(sample, file.path.0.len());
+    };
     for unused_label in members.into_samples(&scan.kept, push) {
         scan.skip(&unused_label, &Skip::NotAnImage);
     }
     scan.section.finish(start, end)
+}
+
+/// Returns whether `sample` lacks a kept member, or has a member that ends in zeros, as in an archive
+/// whose space was allocated before it was copied.
+fn may_be_incomplete(sample: &Sample) -> bool {
+    let Content::Member { image, .. } = &sample.content else { return false };
+    let is_lost = |value: &Value| match value {
+        Value::Text(text) => text.ends_with('\0'),
+        other => *other == Value::Null,
+    };
+    image.as_ref().is_some_and(|image| image.ends_with(&[0; 16])) || sample.kept.iter().any(is_lost)
 }
 
 /// The state of a scan of the members in one section of an archive.

@@ -88,9 +88,9 @@ pub(super) enum Content {
     Address(String),
     /// An unusable input, which gets an error row.
     Invalid { name: Name, cause: String },
-    /// A record of a list that cannot be parsed, and gets an error row. The damage may hide valid
-    /// entries, so the results that earlier runs have written for the list must not be deleted.
-    Malformed { row: u64, cause: String },
+    /// A record that damage has made unusable, and that gets an error row. It may hide valid inputs,
+    /// so the results that earlier runs have written for them must stay.
+    Malformed { name: Name, cause: String },
 }
 
 /// What an input's name in the output's `file` column is made from.
@@ -201,9 +201,8 @@ impl Content {
         match self {
             Content::Member { name, .. } => Name::Member(name.clone()),
             Content::Row { row, element, .. } => Name::of_row(*row, *element),
-            Content::Malformed { row, .. } => Name::Row(*row),
             Content::Address(address) => Name::Address(address.clone()),
-            Content::Invalid { name, .. } => name.clone(),
+            Content::Invalid { name, .. } | Content::Malformed { name, .. } => name.clone(),
         }
     }
 

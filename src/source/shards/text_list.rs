@@ -22,7 +22,7 @@ use self::labelled_lines::LabelledLines;
 use self::records::{Record, Records};
 use super::error::ShardError;
 use super::reader::SectionReader;
-use super::section::{Content, Position, Sample, Section};
+use super::section::{Content, Name, Position, Sample, Section};
 use crate::content::{ContentError, LineError};
 use crate::source::Source;
 
@@ -132,7 +132,7 @@ impl Scan<'_> {
                 Err(cause) if malformed < MALFORMED_RECORDS_MAX => {
                     malformed += 1;
                     let cause = record.error(cause).to_string();
-                    self.push(Sample::bare(Content::Malformed { row, cause }));
+                    self.push(Sample::bare(Content::Malformed { name: Name::Row(row), cause }));
                 }
                 Err(cause) => return Err(record.error(cause).into()),
             }

@@ -191,6 +191,9 @@ fn check_surplus(night: Night, rows: &[Row]) -> Result<(), String> {
 /// Returns whether the earlier result `row` is up to date for `input`.
 fn is_current(night: Night, input: &Input, row: &Row) -> bool {
     let was_examined = row.identity.is_some_and(|old| old.content != Identity::UNKNOWN);
+    if night.is_appending() && night.shape() == Shape::List && !was_examined {
+        return input.is_examined;
+    }
     let is_comparable = night.shape() != Shape::List || was_examined && input.is_examined;
     let has_label = night.is_appending() || row.truth == input.truth;
     is_comparable && has_label && row.outcome == input.prediction()

@@ -28,9 +28,9 @@ use dlc_protocol::source::selection::{
     Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob, split_root,
 };
 use dlc_source::names::has_image_extension;
-use dlc_source::{Glob, Labels, ResultTable, Root, RootError, Source, Store};
+use dlc_source::{Glob, Labels, ResultTable, Root, RootError, SavedTable, Source, Store};
 use dlc_util::progress;
-use dlc_util::terminal::notice;
+use dlc_util::terminal::{counted, notice};
 
 use crate::error::Failure;
 use crate::{CommandError, NodeKind};
@@ -196,6 +196,9 @@ pub(crate) fn resolve(
     if is_path && find_result_table(dataset, &selection) == Some(ResultTable::WithoutImages) {
         return Err(LocalDatasetError::ResultTable(dataset.into()).into());
     }
+    if is_path {
+        warn_of_vanished(&directory);
+    }
     if name.is_ok() && node == NodeKind::Temporary && !is_in_bucket(dataset) {
         examine(dataset, &directory, &selection)?;
     }
@@ -223,6 +226,18 @@ pub(crate) fn find_result_table(dataset: &str, selection: &Selection) -> Option<
     let (directory, glob) = split(dataset);
     let _watch = progress::watch(directory.as_ref());
     ResultTable::find(directory.as_ref(), glob.as_deref(), selection.column.as_deref())
+}
+
+/// Warns if the dataset in `directory` is a table of results, some of whose inputs have vanished.
+fn warn_of_vanished(directory: &str) {
+    let _watch = progress::watch(directory.as_ref());
+    if let Some(warning) = SavedTable::vanished_warning(directory.as_ref()) {
+        notice(&format!(
+            "warning: the dataset is a table with {} of vanished inputs, which this job reads too: \
+             first run the job of {directory} with --prune",
+            counted(warning.count(), "result")
+        ));
+    }
 }
 
 /// Detects the format of the files that `selection` selects in `directory`. Fails if there are no

@@ -11,7 +11,7 @@ use super::records::{Record, Records};
 use crate::content::{ContentError, LineError};
 use crate::shards::columns::{self, LABEL_COLUMN, Likeness};
 use crate::shards::error::ShardError;
-use crate::shards::section::{Content, Sample, truth};
+use crate::shards::section::{Content, Name, Sample, truth};
 
 /// The delimiters to try. Excel writes semicolons where the comma is the decimal mark, and Spark
 /// names every file `.csv`.
@@ -80,7 +80,7 @@ impl Fields {
             // Without delimiters, an invalid entry cannot be told from corruption that hides valid
             // entries. `Malformed` keeps the job from deleting earlier runs' rows for this list.
             Content::Invalid { cause, .. } if self.delimiter.is_none() => {
-                Content::Malformed { row, cause }
+                Content::Malformed { name: Name::Row(row), cause }
             }
             content => content,
         };

@@ -178,7 +178,7 @@ fn scan<'a>(
     let keys = BTreeSet::from_iter(alternatives.iter().map(|alternative| &alternative.key));
     let mut matched = BTreeSet::new();
     let mut inputs = 0;
-    for entry in source.entries(None)? {
+    for entry in source.preview()? {
         record_progress();
         let entry = entry?;
         if matches!(entry.kind, EntryKind::Skipped(_)) {

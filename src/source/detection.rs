@@ -116,7 +116,7 @@ impl Source {
     /// # Errors
     /// The dataset cannot be listed, or that shard belongs to a Delta, Hudi or Iceberg table.
     pub fn has_inputs(&self) -> Result<bool, RootError> {
-        for entry in self.entries(None)? {
+        for entry in self.preview()? {
             let Entry { path, kind } = entry?;
             if !matches!(kind, EntryKind::Skipped(_)) {
                 TableCheck::default().check_shard(self, &path)?;
@@ -164,7 +164,7 @@ impl Source {
         let glob = self.glob()?;
         let earlier_shards = self.earlier_format().filter(|format| *format != Format::Images);
         let mut census = Census::default();
-        for entry in self.entries(None)? {
+        for entry in self.preview()? {
             record_progress();
             let Entry { path, kind } = entry?;
             let name = path.as_path();

@@ -2,14 +2,16 @@
 //! any local directory that a `dlc` command reads without a node.
 //!
 //! A read fails if the file's stamp, its size and modification time, has changed since the file was
-//! listed.
+//! listed. On NFS, [`fresh`] keeps the client's cache from hiding such a change.
 
 mod confinement;
 mod destination;
+mod fresh;
 mod open;
 mod root;
 mod walk;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,11 +19,12 @@ use dlc_protocol::source::listing::{FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::confinement::{SharedDirectories, check_privacy};
 pub(crate) use self::destination::{DirectoryDestination, WriteFault};
+pub use self::fresh::{is_on_nfs, refresh_path};
 pub use self::root::Root;
-pub(crate) use self::walk::Walk;
-use crate::error::{FileError, RootError, SourceError};
+use self::walk::{Purpose, Walk};
+use crate::error::{RootError, SourceError};
 use crate::glob::Glob;
-use crate::store::{Entries, PEEKED_NAMES, RootId, Store};
+use crate::store::{Entries, PEEKED_NAMES, RootId, Stamps, Store};
 
 impl Store for Root {
     fn path(&self) -> &Path {
@@ -45,12 +48,32 @@ impl Store for Root {
         after: Option<&RelativePath>,
         glob: Option<Glob>,
     ) -> Result<Entries, RootError> {
-        Ok(Box::new(Walk::new(self, after, glob)?))
+        Ok(Box::new(Walk::new(self, after, glob, Purpose::Listing)?))
+    }
+
+    fn preview(self: Arc<Self>, glob: Option<Glob>) -> Result<Entries, RootError> {
+        Ok(Box::new(Walk::new(self, None, glob, Purpose::Preview)?))
     }
 
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
         let _watch = self.watch(&file.0);
+        fresh::refresh_below(&self.handle, file.as_path());
         Ok(self.open_regular(file, open::HANDLE)?.stamp)
+    }
+
+    fn stamp_all(&self, files: &[RelativePath]) -> Stamps {
+        let mut by_directory: BTreeMap<&Path, Vec<&RelativePath>> = BTreeMap::new();
+        for file in files {
+            by_directory
+                .entry(file.as_path().parent().unwrap_or("".as_ref()))
+                .or_default()
+                .push(file);
+        }
+        let mut stamps = Stamps::default();
+        for (directory, files) in by_directory {
+            stamps.found.extend(self.stamp_siblings(directory, &files));
+        }
+        stamps
     }
 
     fn peek(&self, directory: &Path) -> Result<Option<Vec<String>>, RootError> {
@@ -61,10 +84,12 @@ impl Store for Root {
 
     fn read(&self, part: &FilePart) -> Result<Vec<u8>, SourceError> {
         let _watch = self.watch(&part.path.0);
-        let file = self.open_regular(&part.path, open::READ)?;
-        if !part.stamp.matches(file.stamp) {
-            return Err(FileError::Changed.into());
-        }
+        let file = self.open_listed(part).or_else(|_| {
+            // Another node may have listed the file, and this node may still have an older name in
+            // its cache. A file with the listed stamp needs no such request.
+            fresh::refresh_below(&self.handle, part.path.as_path());
+            self.open_listed(part)
+        })?;
         file.read(part.span())
     }
 }

@@ -239,7 +239,7 @@ impl Split {
 /// dataset splits, such as `train` and `test`. Beside a directory such as `bus`, `train` is a class
 /// instead. Errors are ignored here, because the listing of the inputs reports them.
 fn has_only_splits(store: Arc<dyn Store>) -> bool {
-    let entries = store.list(None, None).into_iter().flatten().map_while(Result::ok);
+    let entries = store.preview(None).into_iter().flatten().map_while(Result::ok);
     let paths = entries.take(EXAMINED_ENTRIES).map(|entry| entry.path);
     let mut images = paths.filter(|path| has_image_extension(path.as_path()));
     images.all(|path| {

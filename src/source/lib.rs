@@ -67,7 +67,7 @@ mod writable;
 
 pub use self::backoff::Backoff;
 pub use self::content::ContentError;
-pub use self::directory::Root;
+pub use self::directory::{Root, is_on_nfs, refresh_path};
 pub use self::error::{FileError, RootError, ShareError, SourceError};
 pub use self::glob::{Glob, GlobError};
 pub use self::ground_truth::{GroundTruth, GroundTruthError, Match, Matcher};

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 
 use crate::Writable;
 use crate::bucket::BucketDestination;
-use crate::directory::{DirectoryDestination, SharedDirectories};
+use crate::directory::{DirectoryDestination, SharedDirectories, refresh_path};
 use crate::s3::Client;
 
 /// How long a client waits for a bucket. Only the nodes have to reach it.
@@ -139,6 +139,7 @@ fn nearest_directory(root: &str) -> &str {
     if is_in_bucket(root) {
         return root;
     }
+    refresh_path(root.as_ref());
     let nearest = Path::new(root).ancestors().find(|path| !is_missing(path));
     nearest.and_then(Path::to_str).unwrap_or(root)
 }

@@ -99,7 +99,7 @@ fn children_at(
     // A component fails to compile if it is a fragment of a group with a slash, such as `{a/b,c}`.
     let Ok(any_number) = any_number else { return Ok(children) };
     let may_be_deeper = names[..depth].contains(&"**");
-    for entry in source.entries(None)? {
+    for entry in source.preview()? {
         record_progress();
         let Entry { path, kind } = entry?;
         // An empty directory, or a file that is not an input, does not count as present.

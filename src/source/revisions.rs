@@ -10,8 +10,9 @@ use dlc_protocol::source::address::{is_in_bucket, is_url};
 use dlc_protocol::source::listing::{FileStamp, ListedFile, ListedPage, Locator};
 
 use crate::error::SourceError;
-use crate::progress::{record_progress, without_stalling};
+use crate::progress::without_stalling;
 use crate::shares::Shares;
+use crate::store::Stamps;
 
 /// Records the size and revision of each file that this `page` of a list of addresses names, so
 /// that a later run reuses a row only if its file is unchanged. May block.
@@ -19,34 +20,35 @@ use crate::shares::Shares;
 /// If this node cannot examine a file, its revision is unknown. The entry then usually stays an
 /// input instead of becoming an error row, because another node may be able to read it.
 pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {
-    let mut buckets = BTreeMap::new();
+    let mut by_root: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for entry in page.files.iter_mut().filter(|file| file.identity.is_some()) {
         let Ok(Locator::Address(address)) = entry.locator.clone() else { continue };
         if is_url(&address) {
             continue;
         }
-        if !is_in_bucket(&address) {
-            revise_file(shares, &address, entry);
-            continue;
+        match shares.split_address(&address) {
+            Ok((root, path)) => by_root.entry(root.into()).or_default().push((path, entry)),
+            Err(_) => revise_failed(shares, entry),
         }
-        let Ok((store, path)) = shares.locate(&address) else {
-            set_stamp(entry, None);
-            continue;
-        };
-        let (_, objects) = buckets.entry(store.path().to_owned()).or_insert((store, Vec::new()));
-        objects.push((path, entry));
     }
-    for (store, objects) in buckets.into_values() {
-        let paths = Vec::from_iter(objects.iter().map(|(path, _)| path.clone()));
-        // A request has timeouts of its own, so waiting for it must not count as a hang of the
-        // storage that holds the list.
-        let stamps = without_stalling(|| store.stamp_all(&paths));
+    for (root, entries) in by_root {
+        let paths = Vec::from_iter(entries.iter().map(|(path, _)| path.clone()));
+        let stamps = match shares.open_root_of_entries(&root) {
+            // A request has timeouts of its own, so waiting for it must not count as a hang of the
+            // storage that holds the list.
+            Ok(store) if store.is_remote() => without_stalling(|| store.stamp_all(&paths)),
+            Ok(store) => store.stamp_all(&paths),
+            Err(_) => Stamps::default(),
+        };
         // An outage is recorded only for this page, so the next page tries the store again.
         if let Some(outage) = stamps.outage {
             page.outage = Some(outage.to_string());
         }
-        for (path, entry) in objects {
-            set_stamp(entry, stamps.found.get(&path).copied());
+        for (path, entry) in entries {
+            match stamps.found.get(&path) {
+                Some(stamp) => set_stamp(entry, Some(*stamp)),
+                None => revise_failed(shares, entry),
+            }
         }
     }
 }
@@ -55,15 +57,17 @@ fn set_stamp(entry: &mut ListedFile, stamp: Option<FileStamp>) {
     entry.identity = entry.identity.map(|identity| identity.stamped(stamp));
 }
 
-fn revise_file(shares: &Shares, path: &str, entry: &mut ListedFile) {
-    let stamp = shares.stamp_address(path);
-    record_progress();
+/// Records that the file of `entry` could not be examined.
+fn revise_failed(shares: &Shares, entry: &mut ListedFile) {
+    set_stamp(entry, None);
     // `trusts_lists` identifies the temporary node that `dlc infer` starts without a cluster. There
-    // is no other node that could read the file, so the error is final.
-    if let Err(SourceError::File(error)) = &stamp
-        && shares.trusts_lists
+    // is no other node that could read the file, so its error is final. `stamp_all` does not return
+    // that error.
+    if shares.trusts_lists
+        && let Ok(Locator::Address(address)) = &entry.locator
+        && !is_in_bucket(address)
+        && let Err(SourceError::File(error)) = shares.stamp_address(address)
     {
         entry.locator = Err(error.to_string());
     }
-    set_stamp(entry, stamp.ok());
 }

@@ -151,33 +151,32 @@ impl Shares {
     /// # Errors
     /// The address is not shared, or cannot be read.
     pub fn read_address(&self, address: &str) -> Result<Vec<u8>, SourceError> {
-        if is_url(address) {
-            let web = self.web.as_ref().ok_or(WebError::NotShared);
-            return Ok(web.and_then(|web| web.download(address)).map_err(FileError::Web)?);
-        }
-        let (store, path) = self.locate(address)?;
-        // An S3 object has a lower limit, because its size is not known beforehand, so no memory is
-        // reserved for it.
-        let bytes_max = if store.is_remote() { FILE_BYTES_MAX } else { UNCONVERTED_BYTES_MAX };
-        store.read_whole(&path, bytes_max).map_err(|error| name_if_missing(address, error))
+        self.read_entry(address, None)
     }
 
     /// Reads like [`Shares::read_address`], and checks that a file still has the `version` with which
-    /// it was listed. This node may have an older copy than the node that has read the list.
+    /// it was listed. This node may have an older copy than the node that has read the list. All
+    /// nodes see the same bucket and the same web server, so those need no check.
     ///
     /// # Errors
     /// The address is not shared, cannot be read, or has another version.
     pub fn read_entry(&self, address: &str, version: Option<u64>) -> Result<Vec<u8>, SourceError> {
-        let content = self.read_address(address)?;
-        // All nodes see the same bucket and the same server, so those are spared a second request.
-        if let Some(version) = version
-            && !is_url(address)
-            && !is_in_bucket(address)
-            && hash(&self.stamp_address(address)?) != version
-        {
+        if is_url(address) {
+            let web = self.web.as_ref().ok_or(WebError::NotShared);
+            return Ok(web.and_then(|web| web.download(address)).map_err(FileError::Web)?);
+        }
+        let failed = |error| name_if_missing(address, error);
+        let (store, path) = self.locate(address)?;
+        // An S3 object has a lower limit, because its size is not known beforehand, so no memory is
+        // reserved for it.
+        if store.is_remote() {
+            return store.read_whole(&path, FILE_BYTES_MAX).map_err(failed);
+        }
+        let stamp = store.stamp(&path).map_err(failed)?;
+        if version.is_some_and(|version| version != hash(&stamp)) {
             return Err(FileError::Changed.into());
         }
-        Ok(content)
+        store.read_version(&path, stamp, UNCONVERTED_BYTES_MAX).map_err(failed)
     }
 
     /// Returns the size and revision of the file or S3 object at `address`, which comes from a
@@ -193,33 +192,44 @@ impl Shares {
         &self,
         address: &str,
     ) -> Result<(Arc<dyn Store>, RelativePath), SourceError> {
-        let (store, root) = match self.containing(address) {
+        let (root, path) = self.split_address(address)?;
+        Ok((self.open_root_of_entries(root)?, path))
+    }
+
+    /// Splits an absolute path or an S3 address into the root through which this node reads it, and
+    /// the path below that root. Does not block.
+    pub(crate) fn split_address<'a>(
+        &'a self,
+        address: &'a str,
+    ) -> Result<(&'a str, RelativePath), SourceError> {
+        let root = match self.containing(address) {
             // A private node opens local paths from `/`, even below a share. Links may then lead
             // anywhere, and an empty share is not mistaken for an outage.
-            _ if self.trusts_lists && !is_in_bucket(address) => self.top_store(address)?,
-            Ok(share) => (self.store(&share.path)?, share.path.as_str()),
-            Err(_) if self.trusts_lists => self.top_store(address)?,
+            _ if self.trusts_lists && !is_in_bucket(address) => "/",
+            Ok(share) => &share.path,
+            Err(_) if self.trusts_lists => bucket_of(address)?,
             Err(_) => return Err(FileError::NotShared.into()),
         };
         let path = &address[root.trim_end_matches('/').len()..];
-        Ok((store, RelativePath(path.strip_prefix('/').unwrap_or(".").as_bytes().into())))
+        Ok((root, RelativePath(path.strip_prefix('/').unwrap_or(".").as_bytes().into())))
     }
 
-    /// Opens the whole file system or bucket that contains `address`, regardless of `--share`. Also
-    /// returns the prefix that was opened: `/` or `s3://BUCKET`.
-    fn top_store<'a>(&self, address: &'a str) -> Result<(Arc<dyn Store>, &'a str), SourceError> {
-        let Some(rest) = address.strip_prefix(S3_SCHEME) else {
-            return Ok((Arc::new(Root::local(Path::new("/"))?), "/"));
-        };
-        let root = &address[..S3_SCHEME.len() + rest.find('/').unwrap_or(rest.len())];
-        normalize_root(root).ok_or_else(|| FileError::EntryMissing { tried: redact(address) })?;
+    /// Opens a root that [`Shares::split_address`] has returned. For a private node, that may be a
+    /// whole file system or bucket, regardless of `--share`. May block.
+    pub(crate) fn open_root_of_entries(&self, root: &str) -> Result<Arc<dyn Store>, RootError> {
+        if !self.trusts_lists {
+            return self.store(root);
+        }
+        if !is_in_bucket(root) {
+            return Ok(Arc::new(Root::local(Path::new(root))?));
+        }
         let client = match &self.s3 {
             Some(client) => client.clone(),
             None => {
                 Client::from_environment().map_err(|error| RootError::Share(error.into()))?.into()
             }
         };
-        Ok((Arc::new(Prefix::new(client, root)), root))
+        Ok(Arc::new(Prefix::new(client, root)))
     }
 
     /// Returns the shared directories and S3 addresses, normalized like the path of a job's
@@ -271,6 +281,14 @@ impl Shares {
         let innermost = candidates.max_by_key(|share| share.path.len());
         innermost.ok_or_else(|| RootError::NotShared(root.into()))
     }
+}
+
+/// Returns the start `s3://BUCKET` of an S3 address.
+fn bucket_of(address: &str) -> Result<&str, FileError> {
+    let rest = &address[S3_SCHEME.len()..];
+    let bucket = &address[..S3_SCHEME.len() + rest.find('/').unwrap_or(rest.len())];
+    normalize_root(bucket).ok_or_else(|| FileError::EntryMissing { tried: redact(address) })?;
+    Ok(bucket)
 }
 
 /// Adds the `address` that was tried to an error about a missing file. The error row otherwise

@@ -111,7 +111,16 @@ impl Source {
     /// another node may have listed. Their order is the same on all nodes.
     pub(crate) fn entries(&self, after: Option<&RelativePath>) -> Result<Entries, RootError> {
         let glob = self.glob()?;
-        let mut entries = self.store.clone().list(after, glob.clone())?;
+        Ok(self.select(self.store.clone().list(after, glob.clone())?, glob))
+    }
+
+    /// Works like [`Source::entries`] from the beginning, with the stamps of [`Store::preview`].
+    pub(crate) fn preview(&self) -> Result<Entries, RootError> {
+        let glob = self.glob()?;
+        Ok(self.select(self.store.clone().preview(glob.clone())?, glob))
+    }
+
+    fn select(&self, mut entries: Entries, glob: Option<Glob>) -> Entries {
         // The job has `--out DIR/`, and that table may be inside the dataset.
         if let Some(run) = self.selection.run {
             entries = Box::new(entries.filter(move |entry| match entry {
@@ -119,10 +128,10 @@ impl Source {
                 Err(_) => true,
             }));
         }
-        Ok(match self.selection.format() {
+        match self.selection.format() {
             Format::Images => select_images(self.store.clone(), entries),
             format => select_shards(entries, format, glob),
-        })
+        }
     }
 
     /// Lists the selected files without the entries that have failed or are skipped.

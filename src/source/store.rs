@@ -58,6 +58,16 @@ pub trait Store: Send + Sync {
         glob: Option<Glob>,
     ) -> Result<Entries, RootError>;
 
+    /// Lists the entries from the beginning, for a caller that only finds out what the dataset is
+    /// like. The names are current, but the stamp of an image may come from the cache of NFS. So
+    /// only the listing of the inputs pays a request for each image.
+    ///
+    /// # Errors
+    /// As for [`Store::list`].
+    fn preview(self: Arc<Self>, glob: Option<Glob>) -> Result<Entries, RootError> {
+        self.list(None, glob)
+    }
+
     /// Returns a file's current size and revision, by which a change is detected.
     ///
     /// # Errors
@@ -92,13 +102,24 @@ pub trait Store: Send + Sync {
     /// # Errors
     /// The file cannot be read, or has more than `bytes_max`.
     fn read_whole(&self, file: &RelativePath, bytes_max: u64) -> Result<Vec<u8>, SourceError> {
-        match self.stamp(file)? {
-            stamp if stamp.bytes > bytes_max => Err(FileError::TooLarge(bytes_max).into()),
-            stamp => {
-                dlc_image::check_memory(stamp.bytes).map_err(FileError::Memory)?;
-                self.read(&FilePart::whole(file.clone(), stamp))
-            }
+        self.read_version(file, self.stamp(file)?, bytes_max)
+    }
+
+    /// Reads a whole file, if it still has this `stamp`.
+    ///
+    /// # Errors
+    /// The file has changed, cannot be read, or has more than `bytes_max`.
+    fn read_version(
+        &self,
+        file: &RelativePath,
+        stamp: FileStamp,
+        bytes_max: u64,
+    ) -> Result<Vec<u8>, SourceError> {
+        if stamp.bytes > bytes_max {
+            return Err(FileError::TooLarge(bytes_max).into());
         }
+        dlc_image::check_memory(stamp.bytes).map_err(FileError::Memory)?;
+        self.read(&FilePart::whole(file.clone(), stamp))
     }
 }
 

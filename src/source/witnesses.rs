@@ -29,7 +29,8 @@ const CANDIDATES_MAX: usize = 4;
 const FINGERPRINT_ENTRIES: usize = 200;
 
 /// Hashes the paths, sizes and times of the first inputs, and the first bytes of one input. Before
-/// the dataset is listed, this shows which nodes have the same directory.
+/// the dataset is listed, this shows which nodes have the same directory. An outdated cache of NFS
+/// may tell two such nodes apart, which only leaves fewer candidates for listing the first page.
 ///
 /// # Errors
 /// As for [`Source::detect_format`].
@@ -39,7 +40,7 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     // the downloads of the nodes that have already started.
     let count = if source.store().is_remote() { FIRST_KEYS } else { FINGERPRINT_ENTRIES };
     let inputs = source
-        .entries(None)?
+        .preview()?
         .filter(|entry| !matches!(entry, Ok(Entry { kind: EntryKind::Skipped(_), .. })));
     let mut paths = Vec::new();
     let mut files = Vec::new();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
 
-use super::open;
+use super::{fresh, open};
 use crate::error::{RootError, ShareError};
 
 /// The directories that a node may read. Clones are cheap.
@@ -74,6 +74,7 @@ impl Confinement {
         path: &Path,
     ) -> Result<(OwnedFd, Confinement), RootError> {
         let share = shares.containing(path)?;
+        fresh::refresh_path(path);
         let rest = path.strip_prefix(share).unwrap_or(path);
         let confinement = Confinement { shares: shares.clone(), share: shares.open(share)? };
         let handle = confinement.open(&confinement.share.handle, rest, open::DIRECTORY_HANDLE);

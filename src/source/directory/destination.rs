@@ -17,6 +17,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::confinement::{Confinement, SharedDirectories};
+use super::fresh::{self, Status};
 use super::open;
 use crate::error::RootError;
 
@@ -120,10 +121,10 @@ fn describe(directory: &OwnedFd, name: String) -> Option<Result<StoredFile, Stor
     if DestinationFile::parse(&name).is_none() {
         return Some(Ok(StoredFile { name, bytes: None }));
     }
-    match rustix::fs::statat(directory, &name, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(stat) => {
-            let is_regular = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
-            Some(Ok(StoredFile { name, bytes: is_regular.then_some(stat.st_size as u64) }))
+    match fresh::status(directory, name.as_ref()) {
+        Ok(Status { file_type, stamp }) => {
+            let bytes = (file_type == FileType::RegularFile).then_some(stamp.bytes);
+            Some(Ok(StoredFile { name, bytes }))
         }
         Err(Errno::NOENT) => None,
         Err(cause) => Some(Err(of_errno(cause))),

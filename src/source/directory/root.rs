@@ -4,21 +4,22 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::source::listing::{ByteRange, FileStamp, RelativePath};
+use dlc_protocol::source::listing::{ByteRange, FilePart, FileStamp, RelativePath};
 use dlc_util::progress::{self, WatchGuard};
 use rustix::fs::{CWD, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::confinement::{Confinement, SharedDirectories};
+use super::fresh::{self, Status};
 use super::open;
 use crate::error::{FileError, RootError, SourceError};
 use crate::progress::record_progress;
-use crate::store::RootId;
+use crate::store::{RootId, Store as _};
 
 /// A read is split into parts of this size, each of which counts as progress, so that a long read
 /// is not mistaken for a hung mount.
@@ -40,6 +41,7 @@ impl Root {
     /// # Errors
     /// The path does not exist, or is not a directory.
     pub fn local(path: &Path) -> Result<Root, RootError> {
+        fresh::refresh_path(path);
         let handle = open::anywhere(CWD, path, open::DIRECTORY_HANDLE);
         Root::new(path, handle.map_err(|cause| RootError::of_directory(path, cause))?, None)
     }
@@ -100,6 +102,46 @@ impl Root {
             return Err(FileError::NotRegular.into());
         }
         Ok(OpenFile { root: self, file: file.into(), stamp: stamp_of(&stat) })
+    }
+
+    /// Opens the file of `part` for reading, if it still has the listed stamp.
+    pub(super) fn open_listed(&self, part: &FilePart) -> Result<OpenFile<'_>, SourceError> {
+        let file = self.open_regular(&part.path, open::READ)?;
+        if part.stamp.matches(file.stamp) { Ok(file) } else { Err(FileError::Changed.into()) }
+    }
+
+    /// Returns the stamps of those `files` that can be examined. All of them are in `directory`, which
+    /// is thus refreshed and opened only once.
+    pub(super) fn stamp_siblings(
+        &self,
+        directory: &Path,
+        files: &[&RelativePath],
+    ) -> Vec<(RelativePath, FileStamp)> {
+        let _watch = self.watch(directory.as_os_str().as_bytes());
+        fresh::refresh_below(&self.handle, directory);
+        let path = Path::new(".").join(directory);
+        let Ok(handle) = self.open_at(&self.handle, &path, open::DIRECTORY_HANDLE) else {
+            return Vec::new();
+        };
+        let names = files.iter().map(|file| file.as_path().file_name().unwrap_or_default());
+        let names = Vec::from_iter(names.map(Path::new));
+        let statuses = if fresh::is_worth_overlapping(&handle, names.len()) {
+            fresh::overlapped_statuses(handle.as_fd(), &names)
+        } else {
+            let statuses = names.iter().map(|name| fresh::status(&handle, name));
+            statuses.inspect(|_| record_progress()).collect()
+        };
+        let mut stamps = Vec::new();
+        for (file, status) in files.iter().zip(statuses) {
+            let stamp = match status {
+                Ok(Status { file_type: FileType::RegularFile, stamp }) => Some(stamp),
+                // The target of a link must be refreshed, and must be within the shares.
+                Ok(Status { file_type: FileType::Symlink, .. }) => self.stamp(file).ok(),
+                _ => None,
+            };
+            stamps.extend(stamp.map(|stamp| ((*file).clone(), stamp)));
+        }
+        stamps
     }
 
     pub(super) fn open_at(
@@ -170,10 +212,8 @@ impl OpenFile<'_> {
     }
 }
 
-pub(super) fn stamp_of(stat: &Stat) -> FileStamp {
-    let milliseconds = (stat.st_mtime_nsec / 1_000_000) as i64;
-    let modified_ms = stat.st_mtime.saturating_mul(1000).saturating_add(milliseconds);
-    FileStamp { bytes: stat.st_size as u64, revision: modified_ms }
+fn stamp_of(stat: &Stat) -> FileStamp {
+    fresh::stamp_of(stat.st_size as u64, stat.st_mtime, stat.st_mtime_nsec)
 }
 
 pub(super) fn as_path(bytes: &[u8]) -> &Path {

@@ -4,21 +4,22 @@
 //! thread is not stuck in I/O, so that its caller keeps waiting.
 
 use std::cell::RefCell;
-use std::collections::HashSet;
-use std::os::fd::OwnedFd;
+use std::collections::{HashMap, HashSet};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dlc_protocol::source::listing::RelativePath;
 use dlc_protocol::source::patterns::compare_natural;
-use rustix::fs::{AtFlags, Dir, FileType, OFlags, Stat};
+use rustix::fs::{Dir, FileType, OFlags};
 use rustix::io::Errno;
 
+use super::fresh::{self, Status};
 use super::open;
-use super::root::{Root, as_path, stamp_of};
+use super::root::{Root, as_path};
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::{Glob, is_ignored};
-use crate::names::{is_hidden_by_spark, is_ignored_name};
+use crate::names::{has_image_extension, is_hidden_by_spark, is_ignored_name};
 use crate::progress::record_progress;
 use crate::store::{Entry, EntryKind, Skip};
 
@@ -26,6 +27,8 @@ use crate::store::{Entry, EntryKind, Skip};
 const PATH_BYTES_MAX: usize = 4095;
 /// Maximum size of [`Walk::allowed_directories`].
 const ALLOWED_DIRECTORIES_MAX: usize = 100_000;
+/// Maximum number of files whose attributes are requested together.
+const PREFETCHED_FILES_MAX: usize = 256;
 
 /// Iterates over the entries below a root: depth first, and each directory in natural order. The
 /// position is just the last path, so another node can resume from it. For the same reason, whether
@@ -50,6 +53,22 @@ pub(crate) struct Walk {
     /// A cache of the directories of link targets that this node is known to be allowed to read.
     /// Each path is absolute, or relative to the root.
     allowed_directories: RefCell<HashSet<Vec<u8>>>,
+    purpose: Purpose,
+}
+
+/// What the entries of a [`Walk`] are used for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The stamps decide which rows are computed, so all of them must be fresh.
+    Listing,
+    /// See [`Store::preview`](crate::Store::preview).
+    Preview,
+}
+
+impl Purpose {
+    fn trusts_cache(self, child: &Child) -> bool {
+        self == Purpose::Preview && has_image_extension(child.name())
+    }
 }
 
 /// A directory that is being walked.
@@ -61,6 +80,56 @@ struct Frame {
     children: Vec<Child>,
     /// The real path of the link's target, if the walk has reached this directory through a link.
     link_target: Option<PathBuf>,
+    /// The attributes of the next files. `None` unless overlapping the requests saves time.
+    prefetched: Option<HashMap<Box<[u8]>, Result<Status, Errno>>>,
+}
+
+impl Frame {
+    fn new(
+        directory: OwnedFd,
+        prefix: Vec<u8>,
+        link_target: Option<PathBuf>,
+    ) -> Result<Frame, Errno> {
+        let children = in_order(list(&directory)?);
+        let prefetched = fresh::is_worth_overlapping(&directory, children.len()).then(HashMap::new);
+        Ok(Frame { directory, prefix, children, link_target, prefetched })
+    }
+
+    /// If the next child is a file whose attributes are still to be requested, requests those of the
+    /// next files that match `glob` together.
+    fn prefetch(&mut self, purpose: Purpose, glob: Option<&Glob>) {
+        let Some(prefetched) = &mut self.prefetched else { return };
+        let is_wanted = |child: &&Child| {
+            let path = [&self.prefix[..], &child.name].concat();
+            // NFS reports a type only for the first names of a large directory.
+            matches!(child.file_type, FileType::RegularFile | FileType::Unknown)
+                && !purpose.trusts_cache(child)
+                && glob.is_none_or(|glob| glob.matches(as_path(&path)))
+        };
+        let next = self.children.last().filter(is_wanted);
+        if next.is_none_or(|child| prefetched.contains_key(&child.name)) {
+            return;
+        }
+        let files = self.children.iter().rev().filter(is_wanted);
+        let files = Vec::from_iter(files.take(PREFETCHED_FILES_MAX));
+        let names = Vec::from_iter(files.iter().map(|file| file.name()));
+        let statuses = fresh::overlapped_statuses(self.directory.as_fd(), &names);
+        *prefetched = files.iter().map(|file| file.name.clone()).zip(statuses).collect();
+    }
+
+    fn status(&self, purpose: Purpose, child: &Child) -> Result<Status, Errno> {
+        if purpose.trusts_cache(child) {
+            let status = fresh::cached_status(&self.directory, child.name());
+            // A directory may be named like an image, and its names must be fresh.
+            if status.is_ok_and(|status| status.file_type == FileType::RegularFile) {
+                return status;
+            }
+        }
+        match self.prefetched.as_ref().and_then(|statuses| statuses.get(&child.name)) {
+            Some(status) => *status,
+            None => fresh::status(&self.directory, child.name()),
+        }
+    }
 }
 
 struct Child {
@@ -97,19 +166,20 @@ impl From<Skip> for Visit {
 impl Walk {
     /// Starts at the beginning, or after the entry `after`, which need not exist any more. Fails if
     /// the root is unreadable or empty.
-    pub(crate) fn new(
+    pub(super) fn new(
         root: Arc<Root>,
         after: Option<&RelativePath>,
         glob: Option<Glob>,
+        purpose: Purpose,
     ) -> Result<Walk, RootError> {
         let _watch = root.watch(b"");
         root.check_present()?;
         let failed = |cause| RootError::of_directory(&root.path, cause);
         let real = open::real_path(&root.handle).map_err(failed)?;
         let directory = root.open_at(&root.handle, Path::new("."), open::LIST).map_err(failed)?;
-        let children = in_order(list(&directory).map_err(failed)?);
-        let frames = vec![Frame { directory, prefix: Vec::new(), children, link_target: None }];
-        let mut walk = Walk { root, real, glob, frames, allowed_directories: RefCell::default() };
+        let frames = vec![Frame::new(directory, Vec::new(), None).map_err(failed)?];
+        let allowed_directories = RefCell::default();
+        let mut walk = Walk { root, real, glob, frames, allowed_directories, purpose };
         if let Some(after) = after {
             walk.skip_through(after)?;
         }
@@ -145,6 +215,7 @@ impl Walk {
 
     fn next_entry(&mut self) -> Result<Option<Entry>, RootError> {
         while let Some(depth) = self.frames.len().checked_sub(1) {
+            self.frames[depth].prefetch(self.purpose, self.glob.as_ref());
             let Some(child) = self.frames[depth].children.pop() else {
                 self.frames.pop();
                 if depth == 0 {
@@ -217,30 +288,31 @@ impl Walk {
         if child.file_type == FileType::Symlink {
             return self.visit_link(parent, name);
         }
-        let stat = rustix::fs::statat(&parent.directory, name, AtFlags::SYMLINK_NOFOLLOW);
-        let stat = stat.map_err(|cause| self.root.blame(cause))?;
-        match FileType::from_raw_mode(stat.st_mode) {
+        // For a directory, this also refreshes the names that it is about to list.
+        let status = parent.status(self.purpose, child).map_err(|cause| self.root.blame(cause))?;
+        match status.file_type {
             FileType::Symlink => self.visit_link(parent, name),
             FileType::Directory => {
                 self.enter(parent, name, open::LIST | OFlags::NOFOLLOW, parent.link_target.clone())
             }
-            _ => visit_file(&stat),
+            _ => visit_file(status),
         }
     }
 
     fn visit_link(&self, parent: &Frame, name: &Path) -> Result<Visit, SourceError> {
-        if let Some(stat) = self.stat_linked_file(parent, name) {
-            return visit_file(&stat);
+        if let Some(status) = self.stat_linked_file(parent, name) {
+            return visit_file(status);
         }
+        fresh::refresh_below(&parent.directory, name);
         let failed = |cause| self.root.blame(cause);
         let handle = open::anywhere(&parent.directory, name, open::HANDLE).map_err(failed)?;
         let target = open::real_path(&handle).map_err(failed)?;
         if !self.root.allows(&target) {
             return Err(FileError::LeavesShares.into());
         }
-        let stat = rustix::fs::fstat(&handle).map_err(failed)?;
-        if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
-            return visit_file(&stat);
+        let status = fresh::status(&handle, "".as_ref()).map_err(failed)?;
+        if status.file_type != FileType::Directory {
+            return visit_file(status);
         }
         let mut walked = std::iter::once(&self.real).chain(&parent.link_target);
         // A glob may match the files under the name of the link, and not under their real names.
@@ -257,11 +329,8 @@ impl Walk {
     /// Returns the metadata of a link's target, if that is a regular file in an allowed directory.
     /// `None` means that the caller must resolve the link in full. This fast path resolves each
     /// directory only once, which makes it three times as fast. A read checks the link again.
-    fn stat_linked_file(&self, parent: &Frame, name: &Path) -> Option<Stat> {
+    fn stat_linked_file(&self, parent: &Frame, name: &Path) -> Option<Status> {
         let target = rustix::fs::readlinkat(&parent.directory, name, Vec::new()).ok()?;
-        let stat = rustix::fs::statat(&parent.directory, &target, AtFlags::SYMLINK_NOFOLLOW).ok();
-        let stat =
-            stat.filter(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile)?;
         let target = target.as_bytes();
         let end = target.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
         let base = if target.starts_with(b"/") { &[][..] } else { &parent.prefix };
@@ -269,6 +338,7 @@ impl Walk {
         let mut allowed = self.allowed_directories.borrow_mut();
         if !allowed.contains(&key) {
             let directory = as_path(&target[..end]).join(".");
+            fresh::refresh_below(&parent.directory, &directory);
             let handle = open::anywhere(&parent.directory, &directory, open::HANDLE).ok()?;
             let real = open::real_path(&handle).ok()?;
             if !self.root.allows(&real) {
@@ -279,7 +349,8 @@ impl Walk {
             }
             allowed.insert(key);
         }
-        Some(stat)
+        let status = fresh::status(&parent.directory, as_path(target)).ok();
+        status.filter(|status| status.file_type == FileType::RegularFile)
     }
 
     fn enter(
@@ -295,11 +366,11 @@ impl Walk {
         }
         let failed = |cause| self.root.blame(cause);
         let directory = self.root.open_at(&parent.directory, name, flags).map_err(failed)?;
-        let children = in_order(list(&directory).map_err(failed)?);
-        if children.iter().all(|child| self.is_hidden(child)) {
+        let frame = Frame::new(directory, prefix, link_target).map_err(failed)?;
+        if frame.children.iter().all(|child| self.is_hidden(child)) {
             return Ok(Skip::EmptyDirectory.into());
         }
-        Ok(Visit::Directory(Frame { directory, prefix, children, link_target }))
+        Ok(Visit::Directory(frame))
     }
 }
 
@@ -311,11 +382,11 @@ impl Iterator for Walk {
     }
 }
 
-fn visit_file(stat: &Stat) -> Result<Visit, SourceError> {
-    if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+fn visit_file(status: Status) -> Result<Visit, SourceError> {
+    if status.file_type != FileType::RegularFile {
         return Err(FileError::NotRegular.into());
     }
-    Ok(Visit::Entry(EntryKind::File(stamp_of(stat))))
+    Ok(Visit::Entry(EntryKind::File(status.stamp)))
 }
 
 /// Returns whether `target` is in the directory tree `walked`, with no component below `walked`

@@ -9,7 +9,7 @@ use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_table::TableFormat;
 
 use super::manifest::{Manifest, ManifestError};
-use crate::directory::Root;
+use crate::directory::{Root, refresh_path};
 use crate::error::{FileError, RootError, ShareError, SourceError};
 use crate::glob::Glob;
 use crate::shares::Shares;
@@ -49,6 +49,7 @@ pub(crate) struct TableFiles {
 impl TableFiles {
     /// Opens `table`, which is a file or a directory, on this machine or in a bucket. May block.
     pub(crate) fn open(table: &str) -> Result<TableFiles, OpenError> {
+        refresh_path(table.as_ref());
         if is_single_file(table) {
             return open_file(table);
         }

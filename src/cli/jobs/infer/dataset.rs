@@ -420,6 +420,7 @@ pub(crate) fn root(dataset: &str) -> String {
 pub(super) fn split(dataset: &str) -> (String, Option<String>) {
     let _watch = progress::watch(dataset.as_ref());
     let path = Path::new(dataset);
+    dlc_source::refresh_path(path);
     let mut existing =
         path.ancestors().filter(|ancestor| !is_in_bucket(dataset) && ancestor.is_dir());
     let literal = existing.next().and_then(Path::to_str).unwrap_or_default();
@@ -452,7 +453,7 @@ fn has_match(directory: &str, glob: Option<&str>) -> bool {
     let Ok(root) = Root::local(directory.as_ref()) else { return false };
     let Some(Ok(glob)) = glob.map(Glob::new) else { return false };
     let root: Arc<dyn Store> = Arc::new(root);
-    root.list(None, Some(glob)).is_ok_and(|mut entries| entries.next().is_some())
+    root.preview(Some(glob)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Returns whether `dataset` is a single image on this machine.

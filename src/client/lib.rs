@@ -80,6 +80,7 @@ pub struct Client {
     /// Opens the data connections to the nodes that store replicas.
     dialer: Dialer,
     channel: Option<Channel>,
+    connect_timeout: Duration,
     reply_timeout: Duration,
     /// Replaces `channel` when the client runs in the node's own process.
     handle: Option<RequestHandler>,
@@ -100,12 +101,19 @@ impl Client {
             addr,
             dialer: Dialer::for_client(keyring, addr),
             channel: None,
+            connect_timeout: CONNECT_TIMEOUT,
             reply_timeout: REPLY_TIMEOUT,
             handle: None,
             fallback: None,
             id: u128::from_le_bytes(id),
             sequence: 0,
         }
+    }
+
+    /// Waits for up to `timeout` whenever this client connects to its node. That suits a node on this
+    /// machine, whose port refuses connections as soon as its process has ended.
+    pub fn with_connect_timeout(self, timeout: Duration) -> Client {
+        Client { connect_timeout: timeout, ..self }
     }
 
     /// Creates a client that runs in the node's own process and sends requests through `handle`.
@@ -151,7 +159,7 @@ impl Client {
             let addr = self.addr;
             let keyring = &self.dialer.keyring;
             let purpose = Purpose::Client;
-            let channel = dial(addr, purpose, keyring, CONNECT_TIMEOUT, self.reply_timeout);
+            let channel = dial(addr, purpose, keyring, self.connect_timeout, self.reply_timeout);
             let channel = channel.map_err(|error| match error {
                 WireError::KeyRefused(key) => ClientError::KeyRefused { addr, key },
                 error => ClientError::NoNode { addr, cause: error },
@@ -286,7 +294,8 @@ impl Client {
 impl Clone for Client {
     fn clone(&self) -> Client {
         let handle = self.handle.clone();
-        Client { handle, ..Client::new(self.addr, self.keyring().clone()) }
+        let connect_timeout = self.connect_timeout;
+        Client { handle, connect_timeout, ..Client::new(self.addr, self.keyring().clone()) }
     }
 }
 

@@ -138,6 +138,26 @@ fn a_killed_command_leaves_nothing_behind_and_does_not_affect_others() {
 }
 
 #[test]
+fn a_command_waits_for_a_node_that_starts_slowly() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    // A copy of `dlc` starts the `node` beside it, which stops once it has announced its address.
+    std::fs::copy(executable("dlc"), home.join("dlc")).unwrap();
+    let script = format!(
+        "#!/bin/bash\nexec {} \"$@\" > >(read -r line; kill -STOP $$; echo \"$line\"; sleep 5; kill -CONT $$)\n",
+        executable("node").display()
+    );
+    std::fs::write(home.join("node"), script).unwrap();
+    // The shell writes the copies, because a file that this process has just written may be busy.
+    let start = "mkdir bin && install dlc node bin && exec bin/dlc --node private models";
+    let mut command = Command::new("sh");
+    command.args(["-c", start]).current_dir(home).env("HOME", home).env("TMPDIR", home);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(directories(home), 0);
+}
+
+#[test]
 fn infer_works_without_a_usable_home_directory() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

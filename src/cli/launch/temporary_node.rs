@@ -19,7 +19,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dlc_client::transfer::UploadError;
 use dlc_client::{Client, ClientError};
@@ -31,6 +31,8 @@ use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring};
 use dlc_util::signals::Interruptible;
 use dlc_util::{links, progress, terminal};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -63,6 +65,10 @@ const DIRECTORY_PREFIX: &str = "dlc-node-";
 /// The file in the data directory that the command keeps locked. It contains the boot id.
 const OWNER_FILE: &str = "owner";
 const STDERR_FILE: &str = "stderr";
+/// How long the command waits for its node's address, and for a connection. A busy machine may need many times
+/// the usual fraction of a second.
+const START_TIME_MAX: Duration = Duration::from_secs(120);
+/// How often the command looks whether its node has exited, or its directory can be removed.
 const EXIT_POLLS: usize = 40;
 const EXIT_POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The file that identifies the running kernel. All containers on a machine read the same id.
@@ -127,6 +133,12 @@ pub enum TemporaryNodeError {
     /// The node exited during startup. Holds the reason from its log.
     #[error("the node for this command did not start: {0}")]
     Exited(String),
+    /// The node is alive, but has not answered within [`START_TIME_MAX`].
+    #[error(
+        "the node for this command has not started within {} s: check this machine's load and \
+         memory, and the mounts of TMPDIR and of the dataset", START_TIME_MAX.as_secs()
+    )]
+    Slow,
     /// The cluster key could not be created.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -239,8 +251,6 @@ impl TemporaryNode {
             file.and_then(|mut file| file.write_all(&invitation.key)).map_err(failed)?;
         }
         let keyring = Keyring::load_or_create(&key_file)?;
-        // Read through this handle, because a node that fails removes its directory.
-        let log = File::create_new(path.join(STDERR_FILE)).map_err(failed)?;
         let program = std::env::current_exe().map_err(TemporaryNodeError::NoProcFs)?;
         let mut command = node_command(&program.with_file_name("node"), cluster, served);
         command.args(["--name", name.as_str()]).arg("--cluster-key").arg(key_file);
@@ -249,21 +259,27 @@ impl TemporaryNode {
         // which is removed with the node.
         let filter = std::env::var("RUST_LOG").unwrap_or_default().to_lowercase();
         if !filter.contains("debug") && !filter.contains("trace") {
-            command.stderr(log.try_clone().map_err(failed)?);
+            command.stderr(directory.log.try_clone().map_err(failed)?);
         }
-        let program = command.get_program().into();
-        let process =
-            command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })?;
+        let process = spawn(command)?;
         let mut node = TemporaryNode { process, directory, relayed: 0, cleanup: None };
-        let exited = || TemporaryNodeError::Exited(read_reason(&log));
-        let addr = node.read_address().ok_or_else(exited)?;
+        let addr = node.read_address()?;
         node.relay_warnings();
-        let mut client = Client::new(addr, keyring);
+        let mut client = Client::new(addr, keyring).with_connect_timeout(START_TIME_MAX);
         if let Cluster::New(_) = cluster {
+            let started = Instant::now();
             let joined = members::join(&mut client, JoinMode::New);
-            joined.map_err(|error| if node.exits_soon() { exited() } else { error.into() })?;
+            joined.map_err(|error| node.explain_failure(error, started.elapsed()))?;
         }
         Ok((node, client))
+    }
+
+    /// Returns why the node has not formed its cluster, after a request that has failed with `error`.
+    fn explain_failure(&mut self, error: CommandError, waited: Duration) -> TemporaryNodeError {
+        if self.exits_soon() {
+            return TemporaryNodeError::Exited(read_reason(&self.directory.log));
+        }
+        if waited >= START_TIME_MAX { TemporaryNodeError::Slow } else { error.into() }
     }
 
     /// Returns whether the node's process has ended.
@@ -292,11 +308,24 @@ impl TemporaryNode {
         }
     }
 
-    /// Reads the node's address from its first line of output. `None` if the node exits instead.
-    fn read_address(&mut self) -> Option<SocketAddr> {
-        let line = BufReader::new(self.process.stdout.take()?).lines().next()?.ok()?;
-        line.strip_prefix("listening ")?.parse().ok()
+    /// Reads the node's address from its first line of output.
+    fn read_address(&mut self) -> Result<SocketAddr, TemporaryNodeError> {
+        let output = self.process.stdout.take().expect("the node's output is a pipe");
+        let timeout = Timespec::try_from(START_TIME_MAX).expect("the time is short");
+        let is_readable = || poll(&mut [PollFd::new(&output, PollFlags::IN)], Some(&timeout));
+        if retry_on_intr(is_readable) == Ok(0) {
+            return Err(TemporaryNodeError::Slow);
+        }
+        let line = BufReader::new(output).lines().next().and_then(Result::ok);
+        let addr = line.and_then(|line| line.strip_prefix("listening ")?.parse().ok());
+        addr.ok_or_else(|| TemporaryNodeError::Exited(read_reason(&self.directory.log)))
     }
+}
+
+/// Starts the node. Consuming `command` closes its handle of the node's log.
+fn spawn(mut command: Command) -> Result<Child, TemporaryNodeError> {
+    let program = command.get_program().into();
+    command.spawn().map_err(|cause| TemporaryNodeError::Spawn { program, cause })
 }
 
 impl Drop for TemporaryNode {
@@ -373,12 +402,34 @@ fn read_reason(mut log: &File) -> String {
     usage_error.or(last).unwrap_or("it exited without a message").into()
 }
 
-/// A private, uniquely named data directory, which is removed on drop.
+/// A private, uniquely named data directory, which is removed on drop. The files are dropped first,
+/// because NFS cannot remove a directory while one of its files is open.
 struct NodeDirectory {
-    /// The locked [`OWNER_FILE`]. This field is dropped first, because NFS cannot remove a
-    /// directory while one of its files is open.
+    /// The locked [`OWNER_FILE`].
     _owner: File,
-    path: TempDir,
+    /// The node's [`STDERR_FILE`]. It stays readable after a failed node has removed its directory.
+    log: File,
+    path: RemovedOnDrop,
+}
+
+struct RemovedOnDrop(TempDir);
+
+impl RemovedOnDrop {
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for RemovedOnDrop {
+    fn drop(&mut self) {
+        // The subprocesses of a killed node take a moment to end, and have its log open until then.
+        for _ in 0..EXIT_POLLS {
+            if fs::remove_dir_all(self.path()).is_ok() || !self.path().exists() {
+                return;
+            }
+            std::thread::sleep(EXIT_POLL_PERIOD);
+        }
+    }
 }
 
 impl NodeDirectory {
@@ -393,7 +444,8 @@ impl NodeDirectory {
         if owner.lock().is_ok() {
             owner.write_all(&fs::read(BOOT_ID_FILE).unwrap_or_default())?;
         }
-        Ok(NodeDirectory { _owner: owner, path })
+        let log = File::create_new(path.path().join(STDERR_FILE))?;
+        Ok(NodeDirectory { _owner: owner, log, path: RemovedOnDrop(path) })
     }
 }
 

@@ -422,7 +422,9 @@ fn data_directories() -> Vec<PathBuf> {
     if let Ok(program) = std::env::current_exe()
         && let Some(root) = program.parent().and_then(Path::parent)
     {
-        directories.push(root.join("data"));
+        // If machines share the archive, `dlc/start` gives all but the first a directory of this name.
+        let own = root.join(format!("data-{}", dlc_transport::host_name()));
+        directories.push(if own.exists() { own } else { root.join("data") });
     }
     directories.push("/var/lib/dlc".into());
     directories

@@ -132,10 +132,13 @@ print_next_steps() {
         introducer=${BASH_REMATCH[1]}:${introducer##*:}
     fi
     archive=$(cat "$here/archive")
+    # `start` runs the unpacked programs, and the new machine may share them with this machine.
+    local keep=
+    [ "$join_command" != dlc/start ] || keep=" --keep-newer-files --warning=none"
     echo "
 To classify a directory of images:
   $dlc_command infer imagenet DIRECTORY --out rows.csv
 To add a machine, copy $archive to it, and run this in the same directory:
-  tar xzf $archive && echo $(base64 -w0 "$key_file") | $join_command $introducer
+  tar xzf $archive$keep && echo $(base64 -w0 "$key_file") | $join_command $introducer
 "
 }

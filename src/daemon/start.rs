@@ -189,6 +189,14 @@ pub fn open_directory(
     let path = directory.path().display();
     let name = &directory.identity().node;
     log::log!(arguments.start_log_level(), "node {name}: recovering the log and blobs from {path}");
+    // A temporary node and a worker keep no replicas that must last.
+    let keeps_replicas = !arguments.temporary && !arguments.worker && !arguments.after_leave;
+    if keeps_replicas && std::fs::File::open(directory.path()).is_ok_and(dlc_source::is_on_nfs) {
+        log::warn!(
+            "the data directory {path} is on NFS. Replicas on one server are not independent, and \
+             are lost together: choose a local disk with --data-dir"
+        );
+    }
     Ok(directory)
 }
 

@@ -166,7 +166,7 @@ arm-test: build samples ## runs three nodes of the Arm wheel under QEMU, and com
 	@bin/scripts/wheel.sh aarch64
 	@tests/arm/run.sh
 
-platform-test: dist data ## installs and tests against Slurm, Compose, Kubernetes and Prometheus; PARTS= (http slurm compose kubernetes) (needs root)
+platform-test: dist data ## installs and tests against Slurm, Compose, Kubernetes, Prometheus and NFS; PARTS= (http slurm compose kubernetes nfs) (needs root)
 	@tests/platform/run.sh $(PARTS)
 
 ##@ Generated files and weights

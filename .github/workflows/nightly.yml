@@ -19,6 +19,7 @@ jobs:
           - engine-test
           - examples
           - model-test
+          - platform-test PARTS=nfs
           # Each night has other seeds.
           - sim SEEDS=10000 ONCE=1 FROM=${{ github.run_number }}0000
     runs-on: ubuntu-22.04

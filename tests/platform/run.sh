@@ -2,7 +2,8 @@
 # Usage: run.sh [PART...]
 #
 # Runs `make platform-test`: installs the real Slurm, Podman, Compose, Kubernetes, MinIO and
-# Prometheus, and tests the archive and the image against them. Each PART is a file test_PART.py.
+# Prometheus, and tests the archive and the image against them. The part `nfs` boots separate
+# machines under QEMU instead. Each PART is a file test_PART.py.
 #
 # It needs root on a Debian machine that you can throw away, with micromamba and cgroups version 1.
 set -euo pipefail
@@ -14,15 +15,27 @@ DEBIAN_PACKAGES=(aardvark-dns catatonit conmon containerd containernetworking-pl
     slurmctld slurmd)
 CONDA_PACKAGES=(coredns docker-compose etcd kubernetes-client kubernetes-node kubernetes-server
     minio-server)
-PYTHON_PACKAGES=(boto3 pyarrow pytest schemathesis)
+# The part `nfs` needs only these packages, and qemu-utils.
+MACHINE_PACKAGES=(debian-archive-keyring e2fsprogs iproute2 mmdebstrap qemu-system-x86)
+PYTHON_PACKAGES=(boto3 onnx pillow pyarrow pytest schemathesis)
+
+apt_install() {
+    if ! dpkg --status "$@" >/dev/null 2>&1; then
+        apt-get update --quiet
+        DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "$@"
+    fi
+}
 
 install_programs() {
-    if ! dpkg --status "${DEBIAN_PACKAGES[@]}" >/dev/null 2>&1; then
-        apt-get update --quiet
-        DEBIAN_FRONTEND=noninteractive \
-            apt-get install --yes --no-install-recommends "${DEBIAN_PACKAGES[@]}"
+    if [[ " ${parts[*]} " = *" nfs "* ]]; then
+        apt_install "${MACHINE_PACKAGES[@]}"
+        # In one call, a newer version from the backports would conflict with the emulator.
+        apt_install qemu-utils
     fi
-    conda_install "$tools/conda" "${CONDA_PACKAGES[@]}"
+    if [ "${parts[*]}" != nfs ]; then
+        apt_install "${DEBIAN_PACKAGES[@]}"
+        conda_install "$tools/conda" "${CONDA_PACKAGES[@]}"
+    fi
     [ -e "$tools/python/bin/pip" ] || "$PYTHON" -m venv "$tools/python"
     "$tools/python/bin/pip" install --quiet "${PYTHON_PACKAGES[@]}"
     PATH=$tools/python/bin:$PATH:$tools/conda/bin
@@ -54,7 +67,7 @@ END
 
 [ "$(id -u)" = 0 ] || fail "the platform tests need root" "Run them in a virtual machine."
 parts=("$@")
-[ $# != 0 ] || parts=(http slurm compose kubernetes)
+[ $# != 0 ] || parts=(http slurm compose kubernetes nfs)
 PATH=$PATH:/usr/sbin:/sbin
 tools=$(cached platform)
 mkdir -p "$tools"
@@ -66,9 +79,13 @@ tar --extract --file target/dist/dlc-*-linux-*.tar.gz --directory "$WORK"
 if [[ " ${parts[*]} " =~ \ (compose|kubernetes)\  ]]; then
     build_image
 fi
+if [[ " ${parts[*]} " = *" nfs "* ]]; then
+    # This downloads packages, which the sandbox cannot.
+    tests/platform/machine_image.sh "$tools/machine.tar" target/dist/dlc-*-linux-*.tar.gz "$WORK/nfs"
+fi
 failed=()
 for part in "${parts[@]}"; do
-    mkdir "$WORK/$part"
+    mkdir -p "$WORK/$part"
     DLC_ARCHIVE=$WORK/dlc DLC_WORK=$WORK/$part PYTHONDONTWRITEBYTECODE=1 tests/platform/sandbox.sh \
         pytest -p no:cacheprovider -o filterwarnings= --verbose --exitfirst --tb=short --durations=0 \
         "tests/platform/test_$part.py" || failed+=("$part")

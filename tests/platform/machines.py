@@ -50,7 +50,9 @@ class Machine:
         """Runs a shell script, and returns its status and all its output."""
         become = f"setpriv --reuid {user} --regid {user} --init-groups --reset-env"
         # The status is the last line.
-        request = f"{become} bash -c {shlex.quote(script)} </dev/null 2>&1; printf '\\n%d' $?; exit\n"
+        request = (
+            f"{become} bash -c {shlex.quote(script)} </dev/null 2>&1; printf '\\n%d' $?; exit\n"
+        )
         with socket.create_connection((self.address, SHELL_PORT), timeout=5) as connection:
             connection.settimeout(2 * TIMEOUT)
             connection.sendall(request.encode())

@@ -63,7 +63,9 @@ def numbers_in(table):
     numbers = []
     with tarfile.open(fileobj=io.BytesIO(base64.b64decode(text))) as archive:
         for member in archive:
-            for red, green, _ in pq.read_table(archive.extractfile(member))["embedding"].to_pylist():
+            for red, green, _ in pq.read_table(archive.extractfile(member))[
+                "embedding"
+            ].to_pylist():
                 numbers.append(256 * round(red) + round(green))
     return sorted(numbers)
 
@@ -197,7 +199,9 @@ def run_with_fault(client, table, fault):
     """Runs a job, calls `fault` while it runs, and checks all rows."""
 
     def has_begun():
-        return any(job["status"] == "IN_PROGRESS" and job["count"] for job in status(client)["jobs"])
+        return any(
+            job["status"] == "IN_PROGRESS" and job["count"] for job in status(client)["jobs"]
+        )
 
     with ThreadPoolExecutor(1) as thread:
         job = thread.submit(client.run, infer_command("/nfs/many", table), "ann")

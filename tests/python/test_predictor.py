@@ -213,7 +213,7 @@ def test_an_image_that_crashes_every_decoder_costs_one_row(predictor):
         while not call.done():
             for process in psutil.Process().children(recursive=True):
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    # Until a new child has started its program, it shares the memory of this process.
+                    # Until a new child has started its program, it shares the memory of its parent.
                     if process.exe() == psutil.Process().exe():
                         continue
                     memory = process.memory_info()

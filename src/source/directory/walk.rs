@@ -81,8 +81,10 @@ struct Frame {
     /// The real path of the link's target, if the walk has reached this directory through a link.
     link_target: Option<PathBuf>,
     /// The attributes of the next files. `None` unless overlapping the requests saves time.
-    prefetched: Option<HashMap<Box<[u8]>, Result<Status, Errno>>>,
+    prefetched: Option<StatusByName>,
 }
+
+type StatusByName = HashMap<Box<[u8]>, Result<Status, Errno>>;
 
 impl Frame {
     fn new(

@@ -70,6 +70,10 @@ pub(super) struct Supervisor {
     replaceable_since: Option<Time>,
 }
 
+/// How long a writer must work again to end an outage. Reports can overtake each other, so a
+/// shorter recovery may be only a late report from before the failure.
+const RECOVERY_TIME_MIN: Duration = Duration::from_secs(10);
+
 /// Measures how long the destination has not worked.
 ///
 /// A new writer reports that it works until it meets its predecessor's fault, such as a full disk.
@@ -80,11 +84,16 @@ struct Outage {
     earlier: Duration,
     /// When the current wait began, and the generation of its last writer.
     wait: Option<(Time, u32)>,
+    /// When the writer of the last wait has reported that it works again.
+    recovered_at: Option<Time>,
 }
 
 impl Outage {
     /// Records that the job waits. Returns when the outage will have lasted [`OUTAGE_MAX`].
     fn record_waiting(&mut self, now: Time, generation: u32) -> Time {
+        if self.recovered_at.take().is_some_and(|at| now.since(at) >= RECOVERY_TIME_MIN) {
+            self.earlier = Duration::ZERO;
+        }
         let since = self.wait.map_or(now, |(since, _)| since);
         self.wait = Some((since, generation));
         since + OUTAGE_MAX.saturating_sub(self.earlier)
@@ -92,8 +101,8 @@ impl Outage {
 
     fn record_working(&mut self, now: Time, generation: u32) {
         let Some((since, waiting)) = self.wait.take() else { return };
-        let has_recovered = generation == waiting;
-        self.earlier = if has_recovered { Duration::ZERO } else { self.earlier + now.since(since) };
+        self.earlier += now.since(since);
+        self.recovered_at = (generation == waiting).then_some(now);
     }
 }
 

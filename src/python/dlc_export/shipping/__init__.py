@@ -6,6 +6,7 @@
 | `entries` | reads that list, and saves checkpoints of an entry with real or random weights |
 | `text_tower` | exports the text tower of CLIP and SigLIP |
 | `weights` | turns the weights of a graph into inputs, which have their names in the checkpoint |
+| `class_token` | removes the work of a last layer that no output needs |
 | `settings` | finds all spellings of a model's settings that mean the same to its library |
 | `reads` | records which settings transformers reads |
 

@@ -26,7 +26,7 @@ import transformers
 from PIL import Image
 
 from .. import convert, from_timm, from_transformers
-from . import entries, settings, text_tower, weights
+from . import class_token, entries, settings, text_tower, weights
 from .reads import Reads
 
 # The number of classes with which a graph is exported. No other size in a graph is likely to equal
@@ -126,6 +126,7 @@ class Export:
         out.mkdir(parents=True)
         convert.write(graph, pipeline, out, self.report)
         bare = weights.detach(out / "model.onnx", graph.state_dict(), self.names, self.shapes)
+        bare = class_token.select_early(bare)
         (out / "model.onnx.data").unlink(missing_ok=True)
         onnx.save(weights.attach(bare, self.second), out / "model.onnx")
         # `--node private` uses a temporary node instead of a running cluster.

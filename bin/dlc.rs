@@ -14,7 +14,8 @@ use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail, ensure};
 use clap::{CommandFactory as _, Parser};
@@ -56,6 +57,9 @@ These commands need no cluster. `dlc infer -h` shows their options.";
 /// The sibling executables that `dlc node` and `dlc introducer` start. The Python wheel does not
 /// put them on the `PATH`, where `node` would hide Node.js.
 const SERVERS: [&str; 2] = ["node", "introducer"];
+
+/// When this process has begun.
+static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The global allocator, chosen for the many short-lived allocations of decoding and writing rows.
 #[global_allocator]
@@ -109,6 +113,7 @@ fn help_template() -> String {
 }
 
 fn main() -> ExitCode {
+    LazyLock::force(&STARTED);
     // This program is also its own sandbox process, for example to verify an exported model.
     dlc_inference::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
@@ -260,6 +265,7 @@ fn with_caller<T>(wants_json: bool, node: NodeKind, run: impl FnOnce(&mut Caller
         wants_json,
         events: EventFilter::All,
         node,
+        started: *STARTED,
     })
 }
 

@@ -21,8 +21,8 @@ fn serve(options: &str) -> io::Result<()> {
         if options.gpu.is_some() { enter_with_gpus()?.0 } else { Server::enter(Hardware::Cpu)? };
     let RunnerOptions { architecture, ref input, gpu, arithmetic, .. } = options;
     let gpu = gpu.map(|gpu| gpu.index);
-    serve_model(server, &options, |file| {
-        TorchModel::new(architecture, input.clone(), file, gpu, arithmetic)
+    serve_model(server, &options, |load| {
+        TorchModel::new(architecture, input.clone(), &load.map()?, gpu, arithmetic)
     })
 }
 

@@ -14,6 +14,7 @@ use dlc_daemon::config::NodeArguments;
 use dlc_daemon::{Daemon, ExitReason};
 use dlc_model::backend::{Backend, BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::client::{ConnectionRequest, EventFilter, NodeRequest, Refusal, Reply, Request};
 use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
 use dlc_protocol::sdfs::CatalogCommand;
@@ -39,7 +40,11 @@ fn lock_serial() -> MutexGuard<'static, ()> {
 struct StubLoader;
 
 impl BackendLoader for StubLoader {
-    fn load(&mut self, _: &mut Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
+    fn load(
+        &mut self,
+        _: &mut Manifest,
+        _: &WeightsFile,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
         Err(BackendError::Rejected("this test loads no models".into()))
     }
 

@@ -49,6 +49,7 @@ pub fn handle_request(client: &mut Client, path: &[String], has_token: bool) -> 
         wants_json: true,
         events,
         node: NodeKind::Lasting,
+        started: std::time::Instant::now(),
     };
     let has_rows = matches!(command, Command::Tail { .. });
     match run::run(client, &command, &mut caller) {

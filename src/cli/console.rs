@@ -214,6 +214,7 @@ fn run_line(
         wants_json: false,
         events: EventFilter::All,
         node: NodeKind::Lasting,
+        started: std::time::Instant::now(),
     };
     match run::run(client, &command, &mut caller) {
         // The command has streamed its output, so nothing is left to print.

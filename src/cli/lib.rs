@@ -50,6 +50,8 @@ pub struct Caller<'a> {
     pub events: EventFilter,
     /// Whether the command's node belongs to a running cluster, or was started just for it.
     pub node: NodeKind,
+    /// When the user has given the command.
+    pub started: std::time::Instant,
 }
 
 /// Whether a node outlives the command that uses it.

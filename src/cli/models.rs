@@ -94,7 +94,7 @@ pub(crate) fn list(client: &mut Client, node: NodeKind) -> Result<CommandOutput,
             entry.model.name.to_string(),
             entry.model.task.to_string(),
             labels.map_or_else(String::new, |labels| labels.to_string()),
-            format!("{:.1}", entry.weights.blob.bytes as f64 / 1e6),
+            format!("{:.1}", entry.files().weights_bytes() as f64 / 1e6),
             entry.model.digest.to_string()[..12].into(),
             entry.model.origin.to_string(),
         ]
@@ -113,7 +113,7 @@ pub(crate) fn list(client: &mut Client, node: NodeKind) -> Result<CommandOutput,
     let json = models.iter().map(|entry| {
         json!({
             "name": entry.model.name, "digest": entry.model.digest.to_string(),
-            "bytes": entry.weights.blob.bytes, "source": entry.model.origin.to_string(),
+            "bytes": entry.files().weights_bytes(), "source": entry.model.origin.to_string(),
             "labels": entry.model.labels, "task": entry.model.task,
         })
     });

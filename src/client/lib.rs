@@ -86,6 +86,8 @@ pub struct Client {
     handle: Option<RequestHandler>,
     /// A client of another member, used while this client's node cannot reach the coordinator.
     fallback: Option<Box<Client>>,
+    /// Whether the node is a temporary node that this process has started.
+    has_own_node: bool,
     /// The client's part of each request id. Random, so that no two clients share request ids.
     id: u128,
     sequence: u64,
@@ -105,15 +107,18 @@ impl Client {
             reply_timeout: REPLY_TIMEOUT,
             handle: None,
             fallback: None,
+            has_own_node: false,
             id: u128::from_le_bytes(id),
             sequence: 0,
         }
     }
 
-    /// Waits for up to `timeout` whenever this client connects to its node. That suits a node on this
-    /// machine, whose port refuses connections as soon as its process has ended.
-    pub fn with_connect_timeout(self, timeout: Duration) -> Client {
-        Client { connect_timeout: timeout, ..self }
+    /// Creates a client of a temporary node that this process has started. That node reads the
+    /// files of models where they are, and loads a model only for a job.
+    ///
+    /// `connect_timeout` can be long, because the port refuses connections once the node has ended.
+    pub fn of_own_node(addr: SocketAddr, keyring: Keyring, connect_timeout: Duration) -> Client {
+        Client { connect_timeout, has_own_node: true, ..Client::new(addr, keyring) }
     }
 
     /// Creates a client that runs in the node's own process and sends requests through `handle`.

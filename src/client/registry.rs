@@ -12,8 +12,8 @@
 //! | [`linear_probes`] | publishes linear probes |
 //! | `stored` | stores a model's files in SDFS |
 //!
-//! A model consists of weights and a manifest. Publishing stores them in SDFS, warms the model up,
-//! and records its name in the Raft log.
+//! A model consists of weights and a manifest. Publishing stores them in SDFS, warms the model up
+//! if the cluster is a lasting one, and records its name in the Raft log.
 
 mod commits;
 mod composite;
@@ -34,9 +34,11 @@ pub use dlc_import::is_onnx_path;
 use dlc_model::manifest::{Manifest, ManifestError, Role};
 use dlc_model::postprocess::extras::ColumnError;
 use dlc_model::postprocess::{OutputRequest, RequestError};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::client::{NodeRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::model::{FileRef, HubCommit, Model, ModelFiles, ModelOrigin, OutputKind};
 use dlc_protocol::scheduler::JobCommand;
+use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
@@ -50,10 +52,10 @@ use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, transfer};
 
 /// Interval between polls while a node warms up a model.
-const POLL_PERIOD: Duration = Duration::from_millis(20);
+const POLL_PERIOD: Duration = Duration::from_millis(10);
 /// Number of polls after which the user is told that a model is still loading. They take at least
 /// 30 s.
-const SILENT_POLLS: usize = 1_500;
+const SILENT_POLLS: usize = 3_000;
 /// The name of the ResNet-50 model with the 1,000 labels of ImageNet.
 pub const IMAGENET: &str = "imagenet";
 
@@ -282,12 +284,12 @@ pub fn read_manifest(client: &mut Client, model: &PublishedModel) -> Result<Mani
     Ok(manifest.map_err(RegistryError::Manifest)?)
 }
 
-/// The files of a model, in memory.
+/// The files of a model, on this machine.
 pub struct ModelCopy {
     /// The model's preprocessing, outputs and labels.
     pub manifest: Manifest,
-    /// The content of the weights file.
-    pub weights: Vec<u8>,
+    /// The weights file, followed by those of a composite model's further models.
+    pub weights: Vec<WeightsFile>,
     /// Where the model comes from.
     pub origin: ModelOrigin,
 }
@@ -305,7 +307,7 @@ impl ModelCopy {
         }
         let name = import::names(&model.path).next().expect("numbered names never end");
         let manifest = Manifest { name, ..model.manifest };
-        Ok(Some(ModelCopy { manifest, weights: model.weights, origin: model.origin }))
+        Ok(Some(ModelCopy { manifest, weights: vec![model.weights], origin: model.origin }))
     }
 
     /// Downloads the model that [`find_for`] finds.
@@ -319,7 +321,10 @@ impl ModelCopy {
     ) -> Result<ModelCopy, ClientError> {
         let published = find_for(client, name, request)?;
         let manifest = read_manifest(client, &published)?;
-        let weights = transfer::read(client, &published.weights)?;
+        let mut weights = Vec::new();
+        for file in published.files().all_weights() {
+            weights.push(transfer::read_weights(client, file)?);
+        }
         Ok(ModelCopy { manifest, weights, origin: published.model.origin })
     }
 }
@@ -349,16 +354,20 @@ enum IfTaken {
     Refuse,
 }
 
-/// Stores a model's files, warms it up on this client's node, and makes it available to jobs if
-/// that succeeds.
+/// Stores a model's files, and makes it available to jobs. `further_weights` is as in [`Model`].
+///
+/// In a lasting cluster, the model must first pass its warm-up on this client's node. A temporary
+/// node has no other users to protect, and its job may never need the model.
 fn publish(
     client: &mut Client,
     manifest: &Manifest,
     weights: ModelContent,
+    further_weights: Vec<LocatedBlob>,
     origin: ModelOrigin,
     if_taken: IfTaken,
 ) -> Result<PublishedModel, ClientError> {
     let manifest_file = ModelContent::new(manifest.to_bytes(), "toml");
+    // The further weights need no protection, because their own models keep them.
     let names = vec![manifest_file.name().clone(), weights.name().clone()];
     during_publication(client, names, |client| {
         let weights = weights.store(client)?;
@@ -371,13 +380,17 @@ fn publish(
             origin,
             task: manifest.task,
             labels: manifest.labels.len() as u32,
+            further_weights: further_weights.iter().map(|file| (&file.blob).into()).collect(),
         };
-        let files = ModelFiles { key: model.key(), manifest: manifest_file, weights };
-        warm_up(client, &files)?;
+        let mut published =
+            PublishedModel { model, version: 0, manifest: manifest_file, weights, further_weights };
+        if !client.has_own_node {
+            warm_up(client, &published.files())?;
+        }
         let is_new = if_taken == IfTaken::Refuse;
-        let publish = JobCommand::Publish { model: model.clone(), is_new };
-        let version = ask!(client.change(publish), Reply::Published)?;
-        Ok(PublishedModel { model, version, weights: files.weights, manifest: files.manifest })
+        let publish = JobCommand::Publish { model: published.model.clone(), is_new };
+        published.version = ask!(client.change(publish), Reply::Published)?;
+        Ok(published)
     })
 }
 

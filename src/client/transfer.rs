@@ -13,7 +13,9 @@ use dlc_protocol::sdfs::LocatedVersion;
 use dlc_protocol::types::FileName;
 
 pub use self::download::{Consistency, DownloadError, get};
-pub(crate) use self::download::{LOCATE_ATTEMPTS_MAX, LOCATE_RETRY_DELAY, read, save_each};
+pub(crate) use self::download::{
+    LOCATE_ATTEMPTS_MAX, LOCATE_RETRY_DELAY, read, read_weights, save_each,
+};
 pub use self::upload::{Content, UploadError, put, put_one};
 use crate::{Client, ClientError, ask};
 

@@ -9,7 +9,7 @@
 //! DIR/history         the event log that `dlc why` prints, one event per line
 //! DIR/log             the Raft log (see the module `journal`)
 //! DIR/blobs/XX/T-C    one blob: term T, counter C; the shard XX is the counter's low byte
-//! DIR/model-cache/    a worker's copies of model files, named by digest
+//! DIR/model-cache/    the model files of which the node has no replica, named by digest
 //! DIR/incoming/       blobs being written; emptied at startup
 //! DIR/corrupt/        quarantined blobs, kept for inspection
 //! DIR/unreadable/     blobs that failed with an I/O error; retried at the next start
@@ -35,7 +35,6 @@ pub(crate) use self::blobs::FREE_BYTES_MIN;
 pub use self::blobs::{BlobBatch, BlobStore, BlobWriter};
 pub use self::data_directory::{DataDirectory, last_address};
 pub(crate) use self::data_directory::{Users, replace_identity};
-pub(crate) use self::durable::PRIVATE_MODE;
 pub use self::error::{DiskError, IdentityError, LogDamage};
 pub use self::journal::Journal;
 

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use dlc_protocol::client::{
     Request, UploadRequest, Verified,
 };
 use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
-use dlc_protocol::types::{BlobId, ServerId};
+use dlc_protocol::types::{Blob, BlobId, ServerId};
 use dlc_protocol::{
     CHUNK_MAX, Counter, Frame, WireError, decode, frame_size, read_frame, read_message,
     write_chunk, write_message,
@@ -64,6 +65,8 @@ pub(crate) struct NodeService {
     pub(crate) driver_requests: Sender<DriverRequest>,
     pub(crate) blobs: Arc<BlobStore>,
     pub(crate) uploads: Arc<ActiveUploads>,
+    /// Whether the node serves a single command, which runs as the same user.
+    pub(crate) is_temporary: bool,
     pub(crate) scrubber: Scrubber,
     pub(crate) models: LocalModels,
     pub(crate) writable: Writable,
@@ -226,6 +229,10 @@ impl NodeService {
             ConnectionRequest::ListShard(shard) => self.survey(shard),
             ConnectionRequest::Verify => self.verify(connection)?,
             ConnectionRequest::ReadLocalModel { file, offset } => self.models.read(&file, offset),
+            ConnectionRequest::DescribeLocalWeights(file) => self.models.describe(&file),
+            ConnectionRequest::BorrowFile { blob, holder, path } => {
+                self.borrow_file(blob, &holder, path.as_ref())
+            }
             ConnectionRequest::Thumbnail { location, image, side } => {
                 self.thumbnails.make(location, image, side)
             }
@@ -236,6 +243,20 @@ impl NodeService {
                 parts::reading::read(&self.writable, &root, name, offset)
             }
         }))
+    }
+
+    fn borrow_file(&self, blob: Blob, holder: &ServerId, path: &Path) -> Reply {
+        if !self.is_temporary || *holder != self.shared.me {
+            return Reply::Refused(Refusal::ProtocolViolation);
+        }
+        let blobs = vec![blob.id];
+        if let Err(error) = self.blobs.borrow(blob, path) {
+            return Reply::Refused(Refusal::Failed(error.to_string()));
+        }
+        match call_driver(&self.driver_requests, |reply| DriverRequest::Stored { blobs, reply }) {
+            Some(_) => Reply::Done,
+            None => Reply::Refused(Refusal::Busy),
+        }
     }
 
     fn dashboard(&self) -> Reply {

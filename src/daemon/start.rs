@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_membership::Membership;
 use dlc_model::backend::BackendLoader;
+use dlc_model::weights::WeightsCache;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, RequestToken, StartupState};
 use dlc_protocol::client::NodeRequest;
@@ -42,7 +43,6 @@ use crate::storage::writers::DiskCommand;
 use crate::storage::{fetch, writers};
 use crate::system::{SystemError, random_bytes};
 use crate::thumbnails::Thumbnails;
-use crate::worker::download_cache::DownloadCache;
 use crate::worker::in_place::InPlaceReader;
 use crate::worker::infer;
 use crate::worker::load::{LoadCommand, LoadThread, ModelCache};
@@ -241,7 +241,7 @@ impl Wiring<'_> {
         sources: JobSources,
     ) -> Result<OutputChannels, SystemError> {
         let models = ModelCache::default();
-        let downloads = self.arguments.worker.then(|| DownloadCache::new(directory.path()));
+        let downloads = WeightsCache::new(Some(directory.path().join("model-cache")));
         Ok(OutputChannels {
             job_files: self.start_job_files()?,
             log: self.start_log(journal)?,
@@ -325,13 +325,14 @@ impl Wiring<'_> {
         &self,
         loader: Box<dyn BackendLoader>,
         models: ModelCache,
-        downloads: Option<DownloadCache>,
+        downloads: WeightsCache,
     ) -> Result<Sender<LoadCommand>, SystemError> {
         let (sender, commands) = bounded(1);
         let thread = LoadThread {
             clock: self.shared.clock,
             reader: ReplicaReader::new(&self.scrubber()),
             downloads,
+            is_temporary: self.arguments.temporary,
             loader,
             models,
             results: self.to_node.results.clone(),
@@ -468,6 +469,7 @@ impl Wiring<'_> {
             driver_requests: self.to_node.requests.clone(),
             blobs: self.blobs.clone(),
             uploads,
+            is_temporary: self.arguments.temporary,
             scrubber: self.scrubber(),
             models: LocalModels(self.arguments.models.clone()),
             writable: self.writable.clone(),

@@ -14,6 +14,7 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
 use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
+use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
 use dlc_protocol::job::Decoding;
@@ -156,10 +157,10 @@ impl BackendLoader for BrightnessLoader {
     fn load(
         &mut self,
         manifest: &mut Manifest,
-        weights: &[u8],
+        weights: &WeightsFile,
     ) -> Result<Arc<dyn Backend>, BackendError> {
         self.0.fetch_add(1, Ordering::SeqCst);
-        match weights {
+        match &weights.map().expect("mapped")[..] {
             b"weights" => Ok(Arc::new(BrightnessBackend(manifest.input.len()))),
             _ => Err(BackendError::Rejected("invalid weights".into())),
         }
@@ -334,7 +335,8 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
     let loader = BrightnessLoader::default();
     let loads = loader.0.clone();
     let load_thread = LoadThread {
-        downloads: None,
+        downloads: WeightsCache::new(None),
+        is_temporary: false,
         clock: shared.clock,
         reader: ReplicaReader::new(&scrubber),
         loader: Box::new(loader),
@@ -392,6 +394,7 @@ fn load(weights: &[u8], counters: (u64, u64)) -> LoadCommand {
         key: ModelKey { digest: Digest::of(weights), ..model_key() },
         manifest: located(counters.0, MANIFEST.as_bytes(), vec![]),
         weights: located(counters.1, weights, vec![]),
+        further_weights: Vec::new(),
     };
     LoadCommand::Load { files: Box::new(files), needed: Default::default() }
 }

@@ -1,6 +1,5 @@
 //! Connects [`dlc_predictor`] to the cluster: loads models, reads inputs, and runs tasks.
 
-pub(crate) mod download_cache;
 pub(crate) mod in_place;
 pub(crate) mod infer;
 pub(crate) mod inputs;

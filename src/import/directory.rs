@@ -6,19 +6,24 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io::{self, BufRead, BufReader, Read as _, Seek as _, SeekFrom, Write};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use dlc_model::document::{TooManyValues, check_complexity};
 use dlc_model::onnx;
-use dlc_model::onnx::{ExternalData, FILE_BYTES_MAX, OnnxError};
+use dlc_model::onnx::{Chunk, ExternalData, FILE_BYTES_MAX, OnnxError};
+use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_protocol::encoding::json::{self, JsonKind};
 use serde_json::Value;
 
+use crate::copies;
+
 /// Size limit of a configuration or label file, in bytes.
 pub(crate) const CONFIG_BYTES_MAX: u64 = 32 << 20;
+/// The size of one read of external data.
+const COPY_BYTES: usize = 64 << 10;
 /// How many times larger than its files a model may be, because its layers share weights.
 const EXPANSION_MAX: u64 = 16;
 /// A model of up to this size may repeat its weights any number of times.
@@ -33,13 +38,13 @@ const SHARED_READ: u32 = 0o044;
 /// The permission bit that lets every user read a file.
 const PUBLIC_READ: u32 = 0o004;
 
-/// Reads the untrusted ONNX file at `path`, and inlines its external data.
+/// Returns a copy of the untrusted ONNX file at `path`, with its external data inlined.
 ///
 /// # Errors
 /// The file is malformed or too large, or a path of its external data may lead to a private file of
 /// the user that does not belong to the model.
-pub fn read_onnx_file(path: &Path) -> Result<Vec<u8>, ReadError> {
-    ModelDirectory::locate(path)?.read_model(path)
+pub fn read_onnx_file(path: &Path) -> Result<WeightsFile, ReadError> {
+    ModelDirectory::locate(path)?.read_model(path, &copies::weights_cache())
 }
 
 /// The directory of a checkpoint or of an ONNX file. All paths are canonical.
@@ -77,38 +82,58 @@ impl ModelDirectory {
         })
     }
 
-    /// Reads the ONNX file `model_path` of this directory, and inlines its external data.
-    pub(crate) fn read_model(&self, model_path: &Path) -> Result<Vec<u8>, ReadError> {
-        let mut total = 0;
-        let mut add_to_total = |length: u64| {
+    /// Returns the ONNX file `model_path` of this directory, with its external data inlined. That
+    /// is a copy in `cache`, unless dlc has written the file, and nothing needs to be inlined.
+    pub(crate) fn read_model(
+        &self,
+        model_path: &Path,
+        cache: &WeightsCache,
+    ) -> Result<WeightsFile, ReadError> {
+        let (file, length) = open(model_path)?;
+        if length > FILE_BYTES_MAX {
+            return Err(ReadError::TooLarge { bytes: length });
+        }
+        let mut file = WeightsFile::new(file, 0..length);
+        if !copies::is_own(model_path) {
+            file = copies::obtain(cache, |out| copy(&mut file.reader(), length, out))?;
+        }
+        let graph = file.map()?;
+        let Some(chunks) = self.list_chunks(&graph)? else { return Ok(file) };
+        copies::obtain(cache, |out| {
+            for chunk in &chunks {
+                match chunk {
+                    Chunk::Bytes(bytes) => out.write_all(bytes)?,
+                    Chunk::External(external, length) => {
+                        let (data, _) = self.open_external_data(external)?;
+                        copy(&mut BufReader::with_capacity(COPY_BYTES, data), *length, out)?;
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the chunks of the ONNX file `graph` with its external data inlined, or `None` if it
+    /// has none. This sums the sizes before anything is read: a model can reference the same data
+    /// many times.
+    fn list_chunks<'a>(&self, graph: &'a [u8]) -> Result<Option<Vec<Chunk<'a>>>, ReadError> {
+        let mut total = graph.len() as u64;
+        let mut file_sizes = BTreeMap::new();
+        let chunks = onnx::inline_external_data(graph, &mut |external| {
+            let (data, length) = self.open_external_data(external)?;
+            let found = data.metadata().map_err(ModelFileError::from)?;
+            file_sizes.insert((found.dev(), found.ino()), found.len());
             total = length.saturating_add(total);
             if total > FILE_BYTES_MAX {
                 return Err(ReadError::TooLarge { bytes: total });
             }
-            Ok(())
-        };
-        let (file, length) = open(model_path)?;
-        add_to_total(length)?;
-        let file = read(file, length)?;
-        // Sum the sizes before reading anything: a model can reference the same data many times.
-        let mut file_sizes = BTreeMap::new();
-        onnx::inline_external_data::<ReadError>(&file, &mut |external| {
-            let (data, length) = self.open_external_data(&external)?;
-            let found = data.metadata().map_err(ModelFileError::from)?;
-            file_sizes.insert((found.dev(), found.ino()), found.len());
-            add_to_total(length)?;
-            Ok(Vec::new())
+            Ok(length)
         })?;
-        let stored = length + file_sizes.values().sum::<u64>();
+        let stored = graph.len() as u64 + file_sizes.values().sum::<u64>();
         if total > stored.saturating_mul(EXPANSION_MAX).max(SMALL_MODEL_BYTES) {
             return Err(ReadError::RepeatedWeights { stored, total });
         }
-        let packed = onnx::inline_external_data::<ReadError>(&file, &mut |external| {
-            let (file, length) = self.open_external_data(&external)?;
-            Ok(read(file, length)?)
-        });
-        // `None` means that there is no external data to inline.
-        Ok(packed?.map(|parts| parts.concat()).unwrap_or(file))
+        Ok(chunks)
     }
 
     /// Returns the external data file, positioned at the tensor, and the tensor's length in bytes.
@@ -265,6 +290,21 @@ fn open_resolved(path: &Path) -> Result<(File, u64), ModelFileError> {
     Ok((file, length))
 }
 
+/// Copies the next `length` bytes of a user's file to `out`.
+fn copy(file: &mut impl BufRead, mut length: u64, out: &mut dyn Write) -> Result<(), ReadError> {
+    while length > 0 {
+        let available = file.fill_buf().map_err(ModelFileError::from)?;
+        if available.is_empty() {
+            return Err(ModelFileError::Truncated.into());
+        }
+        let count = length.min(available.len() as u64) as usize;
+        out.write_all(&available[..count])?;
+        file.consume(count);
+        length -= count as u64;
+    }
+    Ok(())
+}
+
 fn read(file: File, length: u64) -> Result<Vec<u8>, ModelFileError> {
     let mut bytes = Vec::new();
     // Reserve the exact size, because growing would need up to twice the memory. If the model
@@ -283,6 +323,11 @@ pub enum ReadError {
     /// The ONNX file itself cannot be read.
     #[error(transparent)]
     File(#[from] ModelFileError),
+    /// dlc's own copy of the model cannot be written or read.
+    #[error(
+        "dlc cannot keep a copy of the model ({0}): check the space in ~/.cache/dlc, and try again"
+    )]
+    Copy(#[from] io::Error),
     /// The graph is malformed or unsupported.
     #[error(transparent)]
     Onnx(#[from] OnnxError),

@@ -35,11 +35,13 @@ mod shipped;
 pub(crate) mod text;
 mod verify;
 
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use dlc_model::manifest::TextEncoder;
 use dlc_model::postprocess::OutputRequest;
+use dlc_model::weights::WeightsCache;
 use dlc_protocol::model::HubCommit;
 use dlc_protocol::outcome::DECODER_VERSION;
 use dlc_protocol::types::Digest;
@@ -56,8 +58,8 @@ pub use self::error::ExportError;
 pub use self::shipped::{ShippedModel, shipped_models};
 use crate::file_names::{MODULE_FILE, ONNX_FILES};
 use crate::hub::Repository;
-use crate::identity;
 use crate::prepare::{PrepareError, PreparedModel, prepare};
+use crate::{copies, identity};
 
 /// The number of steps in an export's progress display: loading the model, three steps that Python
 /// reports, and the verification.
@@ -162,7 +164,7 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
             ));
         }
         let target = directory.resolve(MODULE_FILE).map_err(ExportError::file(MODULE_FILE))?;
-        let verified = prepare_verified("", &target)?;
+        let verified = prepare_verified("", &target, &copies::weights_cache())?;
         if verified.is_new {
             verified.announce(&name);
         } else {
@@ -172,7 +174,7 @@ pub(crate) fn of_directory(path: &Path, display_name: &str) -> Result<DirectoryM
             progress::notice(&verified.preprocessing);
         }
         let mut module = verified.model;
-        module.manifest.source = identity::of_onnx(&module.file)?;
+        module.manifest.source = identity::of_onnx(&module.file).map_err(PrepareError::from)?;
         module.path = path.join(format!("{name}.onnx"));
         return Ok(DirectoryModel::Exported(module.into()));
     }
@@ -202,7 +204,8 @@ pub fn check_description(path: &Path) -> Result<(), ExportError> {
     let (description, _) = Description::read(&directory)?;
     let graph = path.join("model.onnx");
     let file = if graph.exists() {
-        Some(directory.read_model(&graph).map_err(PrepareError::from)?)
+        let file = directory.read_model(&graph, &copies::weights_cache());
+        Some(file.map_err(PrepareError::from)?.map()?)
     } else {
         None
     };
@@ -256,6 +259,10 @@ impl Export {
     /// optional `NAME.warning` is printed at every use.
     fn read(&self) -> Result<PreparedModel, ExportError> {
         let mut prepared = prepare(&self.file(), &OutputRequest::default())?;
+        // The entry has just been verified, so its weights need not be hashed again.
+        if let Some(digest) = prepared.manifest.weights_digest() {
+            prepared.file = prepared.file.with_digest(digest);
+        }
         let path = self.file().with_extension("txt");
         let measured = fs::read_to_string(&path).map_err(ExportError::io(path))?;
         prepared.note = format!("{measured}; {}", prepared.note);
@@ -272,9 +279,14 @@ impl Export {
         checkpoint: &Checkpoint,
         out: &Path,
     ) -> Result<Option<TextEncoder>, ExportError> {
-        let verified = match self.bind_shipped_graph(checkpoint)? {
+        // The model passes through up to three files, of which only the last is kept.
+        let scratch = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
+        // The untrusted exporter can write to `scratch`, so the copies need their own directory.
+        let copies_directory = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
+        let copies = WeightsCache::new(Some(copies_directory.path().into()));
+        let verified = match self.bind_shipped_graph(checkpoint, scratch.path(), &copies)? {
             Some(verified) => verified,
-            None => self.run_exporter(checkpoint, out)?,
+            None => self.run_exporter(checkpoint, scratch.path(), &copies)?,
         };
         let identity = checkpoint.identity()?;
         checkpoint.check_unchanged()?;
@@ -286,8 +298,12 @@ impl Export {
         }
         let PreparedModel { file, mut manifest, note, .. } = verified.model;
         manifest.source = identity;
+        manifest.digest = Some(file.digest()?.to_string());
+        let copied = File::create_new(self.file())
+            .and_then(|mut out| io::copy(&mut file.reader(), &mut out));
+        copied.map_err(ExportError::io(self.file()))?;
         let note = format!("it {}; {note}", verified.verdict);
-        let mut files = vec![("onnx", file), ("toml", manifest.to_bytes()), ("txt", note.into())];
+        let mut files = vec![("toml", manifest.to_bytes()), ("txt", note.into())];
         if verified.differs_from_python {
             files.push(("warning", verified.preprocessing.into()));
         }
@@ -303,10 +319,12 @@ impl Export {
     fn bind_shipped_graph(
         &self,
         checkpoint: &Checkpoint,
+        scratch: &Path,
+        copies: &WeightsCache,
     ) -> Result<Option<VerifiedModel>, ExportError> {
         let Some(shipped) = shipped::find(checkpoint)? else { return Ok(None) };
         Ok(Some(VerifiedModel {
-            model: shipped.bind(&self.file(), &self.revision)?,
+            model: shipped.bind(&scratch.join("model.onnx"), copies, &self.revision)?,
             verdict: shipped.describe_verification(self.commit.as_ref()),
             preprocessing: shipped.description().brief().into(),
             differs_from_python: shipped.description().differs_from_python(),
@@ -317,14 +335,14 @@ impl Export {
     fn run_exporter(
         &self,
         checkpoint: &Checkpoint,
-        out: &Path,
+        scratch: &Path,
+        copies: &WeightsCache,
     ) -> Result<VerifiedModel, ExportError> {
         let name = &self.display_name;
-        let work = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
         let mut clock = StepClock::new(format!("exporting {name}"), EXPORT_STEPS);
-        python::run(python::Task::Export, name, checkpoint, work.path(), &mut clock)?;
+        python::run(python::Task::Export, name, checkpoint, scratch, &mut clock)?;
         clock.begin("verifying the export");
-        prepare_verified(&self.revision, &work.path().join("model.onnx"))
+        prepare_verified(&self.revision, &scratch.join("model.onnx"), copies)
     }
 }
 
@@ -356,14 +374,23 @@ impl VerifiedModel {
 
 /// Reads the exported ONNX file at `path`, and verifies it with the exporter's files beside it.
 /// `revision` is the checkpoint's commit or digest, or empty for a model from `dlc.Model.save`.
-fn prepare_verified(revision: &str, path: &Path) -> Result<VerifiedModel, ExportError> {
+fn prepare_verified(
+    revision: &str,
+    path: &Path,
+    copies: &WeightsCache,
+) -> Result<VerifiedModel, ExportError> {
     let directory = checkpoint::open_directory(&path.with_file_name(""))?;
     let (description, text) = Description::read(&directory)?;
-    let file = directory.read_model(path).map_err(PrepareError::from)?;
-    let mut model =
-        description.prepare(file, &description.read_outputs(&directory)?, path, revision)?;
+    let file = directory.read_model(path, copies).map_err(PrepareError::from)?;
+    let mut model = description.prepare(
+        &file,
+        copies,
+        &description.read_outputs(&directory)?,
+        path,
+        revision,
+    )?;
     let PreparedModel { file, manifest, .. } = &mut model;
-    manifest.digest = Some(Digest::of(file).to_string());
+    manifest.digest = Some(file.digest()?.to_string());
     let preprocessing = description.brief().into();
     let differs_from_python = description.differs_from_python();
 

@@ -17,12 +17,15 @@ use std::collections::BTreeMap;
 
 use dlc_image::AxisOrder;
 use dlc_model::manifest::Manifest;
-use dlc_model::onnx::{self, Fingerprint, OnnxError};
+use dlc_model::onnx::{self, Fingerprint};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::ModelIdentity;
 use dlc_protocol::outcome::DECODER_VERSION;
 use dlc_protocol::types::Digest;
 use serde::Serialize;
 use serde_json::{Value, json};
+
+use crate::directory::ReadError;
 
 /// Returns the digests of the weights and settings behind a model's results, by which a rerun
 /// tells whether the model has changed. `weights` is the digest of the model's file.
@@ -92,9 +95,9 @@ fn add_aspects(identity: &mut ModelIdentity, aspects: BTreeMap<String, String>, 
 /// Returns the digests of an ONNX file's graph and weights, for [`Manifest::source`].
 ///
 /// # Errors
-/// The file is malformed.
-pub fn of_onnx(file: &[u8]) -> Result<ModelIdentity, OnnxError> {
-    let Fingerprint { graph, weights } = onnx::fingerprint(file)?;
+/// The file is malformed or unreadable.
+pub fn of_onnx(file: &WeightsFile) -> Result<ModelIdentity, ReadError> {
+    let Fingerprint { graph, weights } = onnx::fingerprint(&file.map()?)?;
     let aspects = [("graph".into(), graph.to_string()), ("weights".into(), weights.to_string())];
     Ok(ModelIdentity { aspects: aspects.into(), ..ModelIdentity::default() })
 }

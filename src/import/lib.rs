@@ -26,9 +26,11 @@
 //! | `preprocessor` | derives the image preprocessing from that metadata |
 //! | `conflict` | words the refusal of sources that contradict each other |
 //! | `directory`, `file_names` | find and read the files of an untrusted model |
+//! | `copies` | keeps dlc's own copy of a user's ONNX file |
 
 mod commits;
 mod conflict;
+mod copies;
 mod detectors;
 mod directory;
 mod export;
@@ -45,6 +47,7 @@ mod tasks;
 mod ultralytics;
 
 pub use self::commits::{RefreshError, Snapshot};
+pub use self::copies::weights_cache;
 pub use self::directory::{ReadError, read_onnx_file};
 pub use self::export::{ExportError, ShippedModel, check_description, shipped_models};
 pub use self::file_names::{ONNX_FILES, has_model, is_onnx_path};

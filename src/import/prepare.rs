@@ -12,10 +12,12 @@ use dlc_model::manifest::{
 };
 use dlc_model::onnx::{self, GraphInfo, OnnxError};
 use dlc_model::postprocess::OutputRequest;
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
 use crate::conflict::{Conflict, SETTLE, Source};
+use crate::copies;
 use crate::detectors::{DetectorSettings, Evidence, test_run};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::exporters::{self, ExportMetadata, MetadataError};
@@ -30,7 +32,7 @@ const IMAGENET_CLASSES: u64 = 1_000;
 pub(crate) struct PreparedModel {
     /// The path from which the model's name in the cluster is derived.
     pub(crate) path: PathBuf,
-    pub(crate) file: Vec<u8>,
+    pub(crate) file: WeightsFile,
     /// The model's manifest, whose fields `name` and `weights` may be placeholders.
     pub(crate) manifest: Manifest,
     /// Tells the user which preprocessing, outputs and labels were assumed.
@@ -47,8 +49,10 @@ pub(crate) struct PreparedModel {
 /// `request` decides the task if those are ambiguous.
 pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedModel, PrepareError> {
     let directory = ModelDirectory::locate(path).map_err(ReadError::from)?;
-    let file = directory.read_model(path)?;
-    let mut graph = onnx::describe(&file)?;
+    let cache = copies::weights_cache();
+    let file = directory.read_model(path, &cache)?;
+    let content = file.map().map_err(ReadError::from)?;
+    let mut graph = onnx::describe(&content)?;
     let manifest_path = path.with_extension("toml");
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
     let text = directory.read_text(name)?.unwrap_or_default();
@@ -79,7 +83,8 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     // If the preprocessing may pad images, a `pixel_mask` input of the graph must mark the padding.
     graph.form.masks_padding =
         manifest.input.fit == Fit::Letterbox || !manifest.input.steps.is_empty();
-    let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
+    let file = copies::of_adapted(&cache, &file, onnx::adapt(&content, &graph)?);
+    let file = file.map_err(ReadError::from)?;
     Ok(PreparedModel { path: path.into(), file, manifest, note, is_guess, is_chosen })
 }
 
@@ -135,7 +140,7 @@ struct Interpretation {
 }
 
 fn derive_manifest(
-    file: &[u8],
+    file: &WeightsFile,
     graph: &GraphInfo,
     mut metadata: ExportMetadata,
     settings: &DetectorSettings,

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest::{Manifest, TextEncoder};
 use dlc_model::postprocess::OutputRequest;
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal::{detail, is_verbose};
@@ -22,7 +23,7 @@ use crate::prepare::{PrepareError, PreparedModel, prepare};
 /// The weights of a model and the manifest that describes it, ready for a node to load.
 pub struct ImportedModel {
     /// One ONNX file, without external data.
-    pub weights: Vec<u8>,
+    pub weights: WeightsFile,
     /// The validated manifest, with the digest of the weights. Its fields `name` and `weights` may
     /// be placeholders.
     pub manifest: Manifest,
@@ -41,7 +42,8 @@ pub struct ImportedModel {
 impl ImportedModel {
     fn new(prepared: PreparedModel, name: &str, origin: ModelOrigin) -> Result<Self, ImportError> {
         let PreparedModel { path, file, mut manifest, note, is_chosen, .. } = prepared;
-        manifest.digest = Some(Digest::of(&file).to_string());
+        let digest = file.digest().map_err(|error| ImportError::io(name, error))?;
+        manifest.digest = Some(digest.to_string());
         manifest.validate(name).map_err(|error| ImportError::onnx(name, error))?;
         detail(&format!("{name}: {note}"));
         Ok(ImportedModel { weights: file, manifest, origin, path, notice: None, is_chosen })

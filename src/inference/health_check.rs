@@ -3,6 +3,7 @@
 use dlc_image::InputImage;
 use dlc_model::backend::BackendError;
 use dlc_model::tensor::{NamedTensors, Tensor};
+use serde::{Deserialize, Serialize};
 
 use crate::runner::Runner;
 
@@ -11,31 +12,41 @@ use crate::runner::Runner;
 /// The values are not compared with the warm-up's values, because a model may draw random numbers.
 pub(crate) struct HealthCheck {
     image: InputImage<'static>,
-    /// The outputs that the warm-up has computed for the image.
-    outputs: Vec<String>,
+    outputs: CheckedOutputs,
+}
+
+/// The outputs that a healthy runner gives for the test image.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct CheckedOutputs {
+    names: Vec<String>,
     /// The outputs that had only finite values. A faulty device may return NaN without an error.
-    finite_outputs: Vec<String>,
+    finite: Vec<String>,
+}
+
+impl CheckedOutputs {
+    pub(crate) fn of(tensors: &NamedTensors) -> CheckedOutputs {
+        let mut outputs = CheckedOutputs { names: Vec::new(), finite: Vec::new() };
+        for (name, tensor) in tensors {
+            outputs.names.push(name.clone());
+            if is_finite(tensor) {
+                outputs.finite.push(name.clone());
+            }
+        }
+        outputs
+    }
 }
 
 impl HealthCheck {
-    /// Creates a check from an `image`, and the `tensors` that a healthy runner has given for it.
-    pub(crate) fn new(image: InputImage<'static>, tensors: &NamedTensors) -> HealthCheck {
-        let mut outputs = Vec::new();
-        let mut finite_outputs = Vec::new();
-        for (name, tensor) in tensors {
-            outputs.push(name.clone());
-            if is_finite(tensor) {
-                finite_outputs.push(name.clone());
-            }
-        }
-        HealthCheck { image, outputs, finite_outputs }
+    /// Creates a check from an `image`, and the `outputs` that a healthy runner has given for it.
+    pub(crate) fn new(image: InputImage<'static>, outputs: CheckedOutputs) -> HealthCheck {
+        HealthCheck { image, outputs }
     }
 
     /// Runs the test image, and fails unless `runner` still computes it.
     pub(crate) fn run(&self, runner: &Runner) -> Result<(), BackendError> {
-        let names = Vec::from_iter(self.outputs.iter().map(String::as_str));
+        let names = Vec::from_iter(self.outputs.names.iter().map(String::as_str));
         let tensors = runner.request(&[self.image.borrowed()], &names)?.remove(0);
-        match self.finite_outputs.iter().find(|name| !is_finite(&tensors[*name])) {
+        match self.outputs.finite.iter().find(|name| !is_finite(&tensors[*name])) {
             Some(name) => Err(BackendError::NoLongerFinite(name.clone())),
             None => Ok(()),
         }

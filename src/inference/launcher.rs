@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use dlc_model::backend::{BackendError, Runtime};
+use dlc_model::weights::WeightsFile;
 use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
 use dlc_util::fetch::{self, Component};
 use dlc_util::memory::available_memory;
@@ -32,10 +33,10 @@ impl Launcher {
     pub(crate) fn start(
         &self,
         options: &RunnerOptions,
-        weights: &[u8],
+        weights: &WeightsFile,
     ) -> Result<Runner, BackendError> {
-        // A runner holds the file and at least one copy of its tensors.
-        if available_memory().is_some_and(|free| free < 2 * weights.len() as u64) {
+        // A runner holds at least one copy of the tensors.
+        if available_memory().is_some_and(|free| free < weights.bytes()) {
             return Err(BackendError::ModelOutOfMemory);
         }
         match options.runtime() {

@@ -10,6 +10,7 @@ use dlc_model::backend::{
     Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, Device, WeightsError,
 };
 use dlc_model::manifest::{Architecture, Manifest};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::precision::Arithmetic;
 use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
@@ -66,7 +67,7 @@ impl ModelLoader {
     fn warm_pool(
         &mut self,
         manifest: &mut Manifest,
-        weights: &[u8],
+        weights: &WeightsFile,
         digest: Digest,
     ) -> Result<Arc<RunnerPool>, BackendError> {
         let key = runner_key(manifest, digest);
@@ -76,13 +77,17 @@ impl ModelLoader {
             _ => Arc::new(self.start_pool(manifest, weights)?),
         };
         self.pools.insert(key, Arc::downgrade(&pool));
-        pool.set_health_check(warm_up(pool.first(), manifest)?);
+        pool.set_health_check(warm_up(pool.first(), manifest, digest)?);
         Ok(pool)
     }
 
     /// Starts a model's processes. The model is always loaded on the CPU first, because each GPU
     /// must reproduce the CPU's result for a test image.
-    fn start_pool(&self, manifest: &Manifest, weights: &[u8]) -> Result<RunnerPool, BackendError> {
+    fn start_pool(
+        &self,
+        manifest: &Manifest,
+        weights: &WeightsFile,
+    ) -> Result<RunnerPool, BackendError> {
         let on_cpu = self.launcher.start(&options(manifest, None), weights)?;
         let Some(gpus) = &self.gpus else { return Ok(RunnerPool::on_cpu(on_cpu, None)) };
         let runtime = options(manifest, None).runtime();
@@ -136,9 +141,9 @@ impl BackendLoader for ModelLoader {
     fn load(
         &mut self,
         manifest: &mut Manifest,
-        weights: &[u8],
+        weights: &WeightsFile,
     ) -> Result<Arc<dyn Backend>, BackendError> {
-        let digest = Digest::of(weights);
+        let digest = weights.digest().map_err(BackendError::unreadable)?;
         if let Some(expected) = manifest.weights_digest().filter(|expected| *expected != digest) {
             return Err(WeightsError::DigestMismatch { expected, actual: digest }.into());
         }
@@ -171,9 +176,10 @@ impl BackendLoader for ModelLoader {
     fn load_bfloat16(
         &mut self,
         manifest: &Manifest,
-        weights: &[u8],
+        weights: &WeightsFile,
     ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
-        let float32 = self.pools.get(&runner_key(manifest, Digest::of(weights)));
+        let digest = weights.digest().map_err(BackendError::unreadable)?;
+        let float32 = self.pools.get(&runner_key(manifest, digest));
         let float32 = float32.and_then(Weak::upgrade).expect("the caller holds the loaded model");
         if float32.placement().is_on_gpu {
             return Err(Bfloat16Obstacle::OnGpu);
@@ -181,20 +187,20 @@ impl BackendLoader for ModelLoader {
         let options = RunnerOptions { arithmetic: Arithmetic::Bfloat16, ..options(manifest, None) };
         self.bfloat16_policy.check_processor(options.runtime())?;
         // This runner is optional, so it must not take memory that the job needs.
-        if !self.has_room_for(weights.len() as u64) {
+        if !self.has_room_for(weights.bytes()) {
             return Err(BackendError::ModelOutOfMemory.into());
         }
         let pool = RunnerPool::on_cpu(self.launcher.start(&options, weights)?, None);
         // Only the warm-up in float32 may complete the manifest.
-        pool.set_health_check(warm_up(pool.first(), &mut manifest.clone())?);
+        pool.set_health_check(warm_up(pool.first(), &mut manifest.clone(), digest)?);
         let speedup = self.bfloat16_policy.check_speed(float32.first(), pool.first(), manifest)?;
         Ok(Bfloat16Backend { backend: Arc::new(pool), speedup })
     }
 
-    /// Estimates that a model needs five times its file size, plus 256 MiB for the process and its
-    /// images. Returns `true` if the available memory is unknown.
+    /// Estimates that a model needs three times its file size while its graph is optimized, plus
+    /// 256 MiB for the process and its images. Returns `true` if the available memory is unknown.
     fn has_room_for(&self, weights_bytes: u64) -> bool {
-        let required = (256 << 20) + 5 * weights_bytes;
+        let required = (256 << 20) + 3 * weights_bytes;
         available_memory().is_none_or(|free| free >= required)
     }
 

@@ -2,15 +2,19 @@
 
 mod bfloat16;
 mod cpu;
+mod cpu_session;
 mod gpu;
 mod raw;
 mod rounds;
 mod session;
 mod signature;
 
+use std::thread::Builder;
 use std::time::Duration;
 
+use crossbeam_channel::{RecvTimeoutError, bounded};
 use dlc_model::manifest::InputSpec;
+use dlc_model::weights::MappedWeights;
 use dlc_sandbox::limit_memory;
 use dlc_util::memory::available_memory;
 
@@ -36,6 +40,8 @@ const SESSION_FILE_COPIES: u64 = 4;
 /// The stack size of each thread of a session. All of it counts toward the memory limit, although
 /// little of it is used.
 const STACK_BYTES: u64 = 8 << 20;
+/// How often memory is released while a session is created.
+const RELEASE_PERIOD: Duration = Duration::from_millis(10);
 /// An ONNX file that computes `y = Conv(x, x)` for an `x` of 1 x 1 x 2 x 2 floats.
 pub(crate) const TEST_MODEL: &[u8] = b"\x08\x09\x3a\x4e\x0a\x0f\x0a\x01x\x0a\x01x\x12\x01y\x22\x04Conv\x12\x01g\
     \x5a\x1b\x0a\x01x\x12\x16\x0a\x14\x08\x01\x12\x10\x0a\x02\x08\x01\x0a\x02\x08\x01\x0a\x02\x08\x02\
@@ -64,6 +70,28 @@ fn limit_growth(bytes: u64) {
 /// Returns the memory budget for loading `file`, if the available memory is known.
 fn first_session_bytes(file: &[u8]) -> Option<u64> {
     memory_budget().map(|budget| budget.max(SESSION_FILE_COPIES * file.len() as u64))
+}
+
+/// Runs `copy`, which creates a session from `file`, and keeps releasing the memory that it is done
+/// with. The process would otherwise hold the weights almost three times at the end.
+///
+/// ONNX Runtime copies each tensor out of the file, and then replaces most copies by packed ones.
+/// The freed copies leave holes in the heap, which can reach two thirds of the model's size.
+fn while_releasing<T>(file: &MappedWeights, copy: impl FnOnce() -> T) -> T {
+    let (is_copying, has_ended) = bounded::<()>(0);
+    let result = std::thread::scope(|scope| {
+        // Without this thread, the load only needs more memory.
+        let _ = Builder::new().name("release".into()).spawn_scoped(scope, || {
+            while has_ended.recv_timeout(RELEASE_PERIOD) == Err(RecvTimeoutError::Timeout) {
+                file.release_pages();
+                release_freed_memory();
+            }
+        });
+        let _is_copying = is_copying;
+        copy()
+    });
+    file.release_pages();
+    result
 }
 
 fn release_freed_memory() {

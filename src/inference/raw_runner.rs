@@ -3,9 +3,11 @@
 //! preprocessing, and the import of a model uses it to recognize a detector.
 
 use std::io;
+use std::os::fd::AsFd as _;
 
 use dlc_model::backend::BackendError;
 use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_model::weights::WeightsFile;
 use dlc_sandbox::{Hardware, OWN_PROGRAM, Sandbox, SandboxError, Server};
 use dlc_util::compute_threads;
 
@@ -28,10 +30,13 @@ impl RawRunner {
     /// # Errors
     ///
     /// Fails if the model is invalid or exceeds a limit, or if the process cannot start.
-    pub fn start(file: &[u8]) -> Result<(RawRunner, Vec<u8>), BackendError> {
+    pub fn start(file: &WeightsFile) -> Result<(RawRunner, Vec<u8>), BackendError> {
         // The process needs no shared memory (0) and no directory of libraries (`None`).
-        let runner = RawRunner(Sandbox::start(OWN_PROGRAM.as_ref(), &[WORKLOAD], 0, None)?);
-        let signature = runner.0.request::<BackendError>(&[file])??;
+        let program = OWN_PROGRAM.as_ref();
+        let sandbox = Sandbox::start_with_file(program, &[WORKLOAD], 0, None, Some(file.as_fd()));
+        let runner = RawRunner(sandbox?);
+        let signature =
+            runner.0.request::<BackendError>(&[&dlc_protocol::encode(&file.range())])??;
         Ok((runner, signature))
     }
 
@@ -63,8 +68,8 @@ impl RawRunner {
     }
 }
 
-/// Runs the request loop of a [`RawRunner`]'s process. The first request is the ONNX file, and each
-/// later request has input tensors.
+/// Runs the request loop of a [`RawRunner`]'s process. The first request says where the model is in
+/// the process's file, and each later request has input tensors.
 pub(crate) fn serve() -> io::Result<()> {
     onnx::preload();
     // `compute_threads::count` would start threads. Linux can still list a thread after it was
@@ -73,11 +78,16 @@ pub(crate) fn serve() -> io::Result<()> {
     let server = Server::enter(Hardware::Cpu)?;
     // ONNX Runtime hangs if it cannot start a thread, so ask only for as many as can be started.
     let threads = compute_threads::startable(cores, 1, 0);
+    let mut file = Some(server.receive_file()?);
     let mut loaded: Option<RawModel> = None;
     server.serve(|request| match &loaded {
         Some(model) => model.run(&request.message),
         None => {
-            let model = loaded.insert(RawModel::load(&request.message, threads)?);
+            let range = dlc_protocol::decode(&request.message)
+                .map_err(|_| SandboxError::MalformedMessage)?;
+            let file = file.take().expect("the parent ends a process whose load has failed");
+            let mapped = WeightsFile::new(file, range).map().map_err(BackendError::unreadable)?;
+            let model = loaded.insert(RawModel::load(&mapped, threads)?);
             Ok(model.signature().to_string().into_bytes())
         }
     })

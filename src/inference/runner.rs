@@ -1,12 +1,15 @@
 //! The node's handle to a runner, and the messages between the two.
 //!
-//! The first request is the weights file. Each later request is a *round*: the node copies 8-bit
-//! images into the shared memory, and sends their layouts and the names of the outputs. The tensors
-//! return over the socket, so that the runner cannot change them while the node reads them.
+//! A runner starts with the open file of its weights, and the first request has it load them. Each
+//! later request is a *round*: the node copies 8-bit images into the shared memory, and sends their
+//! layouts and the names of the outputs. The tensors return over the socket, so that the runner
+//! cannot change them while the node reads them.
 
 mod server;
 pub(crate) mod tensors;
 
+use std::ops::Range;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,11 +17,14 @@ use dlc_image::{InputImage, Layout, Normalization};
 use dlc_model::backend::{BackendError, Runtime};
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::NamedTensors;
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::precision::Arithmetic;
+use dlc_protocol::types::Digest;
 use dlc_sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
 use serde::{Deserialize, Serialize};
 
-pub use self::server::{Images, Model, serve_model};
+pub use self::server::{Images, Load, Model, serve_model};
+use crate::findings::{self, Measurements};
 use crate::gpu::Gpu;
 
 /// The argument that makes a sandboxed process run a model. The next argument is the
@@ -55,6 +61,16 @@ impl RunnerOptions {
     pub(crate) fn runtime(&self) -> Runtime {
         Runtime::of(self.architecture, self.arithmetic)
     }
+}
+
+/// The first request to a runner.
+#[derive(Serialize, Deserialize)]
+struct LoadRequest {
+    /// Where the weights are in the runner's file.
+    range: Range<u64>,
+    digest: Digest,
+    /// What an earlier runner has measured, so that this one needs no test passes.
+    measurements: Option<Measurements>,
 }
 
 /// What a runner reports to the node once the model is loaded.
@@ -95,6 +111,9 @@ pub(crate) struct Runner {
     sandbox: Sandbox,
     pub(crate) readiness: Readiness,
     pub(crate) arithmetic: Arithmetic,
+    /// Whether the runner has started with the measurements of an earlier runner, and so ran no
+    /// pass.
+    pub(crate) was_measured_before: bool,
 }
 
 impl Runner {
@@ -108,17 +127,27 @@ impl Runner {
         program: &Path,
         libraries: Option<&Path>,
         options: &RunnerOptions,
-        weights: &[u8],
+        weights: &WeightsFile,
     ) -> Result<Runner, BackendError> {
         let json = serde_json::to_string(options).expect("plain values serialize to JSON");
+        let digest = weights.digest().map_err(BackendError::unreadable)?;
+        let subject = findings::Subject::new("measurements", digest, &json);
+        let request =
+            LoadRequest { range: weights.range(), digest, measurements: subject.recall() };
+        let arguments = [MODEL_WORKLOAD, &json];
+        let file = Some(weights.as_fd());
         let sandbox =
-            Sandbox::start(program, &[MODEL_WORKLOAD, &json], ROUND_BYTES_MAX, libraries)?;
-        let response = sandbox.request::<BackendError>(&[weights])??;
-        let mut readiness: Readiness =
+            Sandbox::start_with_file(program, &arguments, ROUND_BYTES_MAX, libraries, file)?;
+        let response = sandbox.request::<BackendError>(&[&dlc_protocol::encode(&request)])??;
+        let (mut readiness, measurements): (Readiness, Option<Measurements>) =
             dlc_protocol::decode(&response).map_err(|_| SandboxError::MalformedMessage)?;
+        let was_measured_before = request.measurements.is_some();
+        if let Some(measurements) = measurements.filter(|_| !was_measured_before) {
+            subject.remember(&measurements);
+        }
         let fitting = ROUND_BYTES_MAX / InputImage::decoded_bytes_max(&options.input);
         readiness.round_images = readiness.round_images.clamp(1, fitting.min(ROUND_IMAGES_MAX));
-        Ok(Runner { sandbox, readiness, arithmetic: options.arithmetic })
+        Ok(Runner { sandbox, readiness, arithmetic: options.arithmetic, was_measured_before })
     }
 
     /// Runs the model, and returns the tensors named in `outputs` for each image. An error may

@@ -8,32 +8,79 @@ use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_model::vector;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
-use dlc_protocol::types::Rng;
+use dlc_protocol::types::{Digest, Rng};
+use serde::{Deserialize, Serialize};
 
 use crate::agreement::test_image;
-use crate::health_check::HealthCheck;
+use crate::findings::Subject;
+use crate::health_check::{CheckedOutputs, HealthCheck};
 use crate::runner::Runner;
 use crate::test_size::test_size;
+
+/// What the warm-up of a model has found.
+#[derive(Serialize, Deserialize)]
+struct Finding {
+    /// The activation of each output of the manifest.
+    activations: Vec<Option<Activation>>,
+    outputs: CheckedOutputs,
+}
 
 /// Checks that the model gives a result for a blank image. Also finds out whether outputs without a
 /// declared activation hold logits or probabilities, and records that in `manifest`.
 ///
-/// Returns the check that tells later whether a runner of the model still works.
+/// A later start of the model with these `weights` takes all that from its
+/// [finding](crate::findings). Returns the check that tells later whether a runner of the model
+/// still works.
 pub(crate) fn warm_up(
     runner: &Runner,
     manifest: &mut Manifest,
+    weights: Digest,
 ) -> Result<HealthCheck, BackendError> {
-    let names = Vec::from_iter(manifest.outputs.iter().map(|output| output.name.as_str()));
     let blank = image(&manifest.input, || 0.0);
-    let geometry = Geometry::new(blank.layout.width, blank.layout.height);
+    let settings = format!("{:?} {}", runner.arithmetic, Digest::of(&manifest.to_bytes()));
+    let subject = Subject::new("warm-up", weights, &settings);
+    let Some(Finding { activations, outputs }) = subject.recall() else {
+        let finding = find(runner, manifest, &blank)?;
+        subject.remember(&finding);
+        return Ok(HealthCheck::new(blank, finding.outputs));
+    };
+    for (output, activation) in manifest.outputs.iter_mut().zip(activations) {
+        output.activation = activation;
+    }
+    let health_check = HealthCheck::new(blank, outputs);
+    // Other runners than those of ONNX Runtime on the CPU prepare their kernels in their first
+    // pass, or have a device that may have failed since.
+    if !runner.was_measured_before {
+        health_check.run(runner)?;
+    }
+    Ok(health_check)
+}
+
+/// Runs the test passes, and completes `manifest`.
+fn find(
+    runner: &Runner,
+    manifest: &mut Manifest,
+    blank: &InputImage,
+) -> Result<Finding, BackendError> {
+    let names = Vec::from_iter(manifest.outputs.iter().map(|output| output.name.as_str()));
     let tensors = runner.request(&[blank.borrowed()], &names)?;
-    let health_check = HealthCheck::new(blank, &tensors[0]);
+    let outputs = CheckedOutputs::of(&tensors[0]);
     decide_activations(runner, manifest, &tensors[0])?;
     decide_opacities(runner, manifest, &tensors[0])?;
     // Raw outputs have no meaning to check, and a job may select only some of them.
-    if manifest.task == OutputKind::Raw {
-        return Ok(health_check);
+    if manifest.task != OutputKind::Raw {
+        check_row(manifest, tensors, Geometry::new(blank.layout.width, blank.layout.height))?;
     }
+    let activations = manifest.outputs.iter().map(|output| output.activation).collect();
+    Ok(Finding { activations, outputs })
+}
+
+/// Fails if the `tensors` of the blank image give an error row.
+fn check_row(
+    manifest: &Manifest,
+    tensors: Vec<NamedTensors>,
+    geometry: Geometry,
+) -> Result<(), BackendError> {
     let unusable = |reason: String| SignatureError::WarmUpRow(reason).into();
     let spec = resolve(&OutputRequest::default(), manifest);
     let spec = spec.map_err(|error| unusable(format!("the model {error}")))?;
@@ -42,7 +89,7 @@ pub(crate) fn warm_up(
         .pop()
     {
         Some(Outcome::Error(reason)) => Err(unusable(reason)),
-        _ => Ok(health_check),
+        _ => Ok(()),
     }
 }
 

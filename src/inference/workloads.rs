@@ -5,8 +5,8 @@
 //!
 //! | workload | first request | later requests | limits |
 //! |---|---|---|---|
-//! | `model` | an ONNX file | a batch of images | derived from the warm-up |
-//! | `raw-model` | an ONNX file | its input tensors | the limits of a warm-up |
+//! | `model` | where its weights are | a batch of images | derived from the warm-up |
+//! | `raw-model` | where its weights are | its input tensors | the limits of a warm-up |
 //! | `exporter` | | | none |
 //! | `gpu-probe` | a request for the names of the GPUs | | none |
 //! | `cuda-init` | | | none |
@@ -70,9 +70,9 @@ fn serve_onnx(options: &str) -> io::Result<()> {
         // This process must preempt the threads that decode images, or the GPU would idle.
         Priority::Feeder.apply();
         let (server, opened) = open_gpu::enter(gpu)?;
-        return serve_model(server, &options, |file| {
+        return serve_model(server, &options, |load| {
             opened.as_ref().map_err(BackendError::clone)?;
-            GpuModel::load(file, &options)
+            GpuModel::load(&load.map()?, &options)
         });
     }
     onnx::preload();
@@ -80,13 +80,13 @@ fn serve_onnx(options: &str) -> io::Result<()> {
         let plugin = openvino::preload();
         let directory = plugin.as_ref().ok().and_then(|path| path.parent());
         let server = Server::enter_with_plugins(Hardware::Cpu, directory)?;
-        return serve_model(server, &options, |file| {
+        return serve_model(server, &options, |load| {
             openvino::register(onnx::environment()?, &plugin.clone()?)?;
-            Bfloat16Model::load(file, &options)
+            Bfloat16Model::load(&load.map()?, &options)
         });
     }
     let server = Server::enter(Hardware::Cpu)?;
-    serve_model(server, &options, |file| CpuModel::load_with_limits(file, &options))
+    serve_model(server, &options, |load| CpuModel::load_with_limits(load, &options))
 }
 
 fn serve_heif() -> io::Result<()> {

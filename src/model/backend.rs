@@ -20,10 +20,11 @@ pub use self::error::{BackendError, SignatureError, WeightsError};
 pub use self::runtime::Runtime;
 use crate::manifest::Manifest;
 use crate::tensor::NamedTensors;
+use crate::weights::WeightsFile;
 
 /// Creates a [`Backend`] for each model that a node loads.
 pub trait BackendLoader: Send {
-    /// Loads a model and warms it up, so that its first task is as fast as later ones. Models with
+    /// Loads a model, and tests it with a warm-up unless an earlier load has. Models with
     /// the same weights may share a backend. Replaces an
     /// [`Activation::Auto`](crate::manifest::Activation::Auto) in `manifest` if the warm-up shows
     /// whether that output holds logits or probabilities.
@@ -34,7 +35,7 @@ pub trait BackendLoader: Send {
     fn load(
         &mut self,
         manifest: &mut Manifest,
-        weights: &[u8],
+        weights: &WeightsFile,
     ) -> Result<Arc<dyn Backend>, BackendError>;
 
     /// Loads a model once more, in bfloat16. The caller still holds the result of
@@ -46,7 +47,7 @@ pub trait BackendLoader: Send {
     fn load_bfloat16(
         &mut self,
         _manifest: &Manifest,
-        _weights: &[u8],
+        _weights: &WeightsFile,
     ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
         Err(Bfloat16Obstacle::NoInstructions)
     }

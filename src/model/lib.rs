@@ -12,3 +12,4 @@ pub mod onnx;
 pub mod postprocess;
 pub mod tensor;
 pub mod vector;
+pub mod weights;

@@ -163,8 +163,8 @@ pub struct Bundle {
 pub struct ExtraModel {
     /// The name of the struct column that gets the model's results.
     pub column: String,
-    /// Where the model's weights begin in the file that concatenates the weights of all the job's
-    /// models, in bytes.
+    /// Where the model's weights begin, in bytes, if the weights files of all the job's models are
+    /// taken as one.
     pub offset: usize,
     /// The model's own manifest, which must not contain further models.
     pub manifest: Manifest,
@@ -174,8 +174,8 @@ pub struct ExtraModel {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecondModel {
-    /// The byte offset of the second model's weights in the combined weights file, where they
-    /// follow the detector's weights.
+    /// The byte offset of the second model's weights if they are taken to follow the detector's
+    /// weights in one file.
     pub offset: usize,
     /// Where the second model came from, so that a client can find its text encoder for zero-shot
     /// labels.

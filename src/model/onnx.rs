@@ -35,7 +35,7 @@ use self::schema::{
     node_proto, sparse_tensor_proto, tensor_proto, training_proto,
 };
 
-/// Maximum size of an ONNX file with its weights, in bytes. Clients and nodes hold it in memory.
+/// Maximum size of an ONNX file with its weights, in bytes.
 pub const FILE_BYTES_MAX: u64 = 16_000_000_000;
 /// Maximum nesting depth of protobuf messages, to prevent a stack overflow.
 const DEPTH_MAX: usize = 100;
@@ -90,9 +90,27 @@ pub struct ExternalData {
     pub length: Option<u64>,
 }
 
-/// A rewritten file as a sequence of chunks, most of which borrow from the original.
-pub(crate) type Chunks<'a> = Vec<Cow<'a, [u8]>>;
-type ReadExternal<'r, E> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, E>;
+/// A part of a rewritten file. The caller writes the parts one after the other, so the weights need
+/// not be in memory.
+pub enum Chunk<'a> {
+    /// Bytes of the original file, or a few new bytes.
+    Bytes(Cow<'a, [u8]>),
+    /// The data of a tensor in another file, and its length in bytes.
+    External(ExternalData, u64),
+}
+
+impl Chunk<'_> {
+    /// Returns the size of the chunk.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Chunk::Bytes(bytes) => bytes.len() as u64,
+            Chunk::External(_, length) => *length,
+        }
+    }
+}
+
+/// Returns the length of a tensor's data in another file.
+type MeasureExternal<'r, E> = &'r mut dyn FnMut(&ExternalData) -> Result<u64, E>;
 
 /// Checks that a file has no external data references.
 ///
@@ -101,33 +119,33 @@ type ReadExternal<'r, E> = &'r mut dyn FnMut(ExternalData) -> Result<Vec<u8>, E>
 /// [`OnnxError::ExternalData`] if a tensor refers to another file. Also fails if the file is
 /// malformed or nested too deeply.
 pub fn check_self_contained(file: &[u8]) -> Result<(), OnnxError> {
-    inline_external_data(file, &mut |external| Err(OnnxError::ExternalData(external.file)))
+    inline_external_data(file, &mut |external| Err(OnnxError::ExternalData(external.file.clone())))
         .map(drop)
 }
 
-/// Replaces each external data reference with the bytes that `read` returns for it. Returns `None`
-/// if the file has no such references.
+/// Returns the chunks of a copy of `file` that has its external data inside. `measure` returns the
+/// length of each tensor's data. Returns `None` if the file has no external data.
 ///
 /// # Errors
 ///
-/// Fails if the file is malformed or too complex, or if `read` fails.
+/// Fails if the file is malformed or too complex, or if `measure` fails.
 pub fn inline_external_data<'a, E: From<OnnxError>>(
     file: &'a [u8],
-    read: ReadExternal<E>,
-) -> Result<Option<Chunks<'a>>, E> {
+    measure: MeasureExternal<E>,
+) -> Result<Option<Vec<Chunk<'a>>>, E> {
     complexity::check(file)?;
-    inline_in_message(file, MessageType::Model, read)
+    inline_in_message(file, MessageType::Model, measure)
 }
 
 fn inline_in_message<'a, E: From<OnnxError>>(
     message: &'a [u8],
     message_type: MessageType,
-    read: ReadExternal<E>,
-) -> Result<Option<Chunks<'a>>, E> {
+    measure: MeasureExternal<E>,
+) -> Result<Option<Vec<Chunk<'a>>>, E> {
     if let MessageType::Tensor = message_type {
-        return inline_in_tensor(message, read);
+        return inline_in_tensor(message, measure);
     }
-    let mut chunks = Chunks::new();
+    let mut chunks = Vec::new();
     let mut copied = 0;
     for field in fields(message) {
         let field = field?;
@@ -136,10 +154,10 @@ fn inline_in_message<'a, E: From<OnnxError>>(
         else {
             continue;
         };
-        if let Some(inlined) = inline_in_message(bytes, inner, read)? {
-            let length = inlined.iter().map(|chunk| chunk.len()).sum();
-            chunks.push(message[copied..field.start].into());
-            chunks.push(encode_header(field.number, length).into());
+        if let Some(inlined) = inline_in_message(bytes, inner, measure)? {
+            let length = inlined.iter().map(Chunk::bytes).fold(0, u64::saturating_add);
+            chunks.push(Chunk::Bytes(message[copied..field.start].into()));
+            chunks.push(Chunk::Bytes(encode_header(field.number, length as usize).into()));
             chunks.extend(inlined);
             copied = field.end;
         }
@@ -147,15 +165,15 @@ fn inline_in_message<'a, E: From<OnnxError>>(
     if chunks.is_empty() {
         return Ok(None);
     }
-    chunks.push(message[copied..].into());
+    chunks.push(Chunk::Bytes(message[copied..].into()));
     Ok(Some(chunks))
 }
 
 fn inline_in_tensor<'a, E: From<OnnxError>>(
     tensor: &'a [u8],
-    read: ReadExternal<E>,
-) -> Result<Option<Chunks<'a>>, E> {
-    let mut chunks = Chunks::new();
+    measure: MeasureExternal<E>,
+) -> Result<Option<Vec<Chunk<'a>>>, E> {
+    let mut chunks = Vec::new();
     let mut external = ExternalData::default();
     let mut is_external = false;
     for field in fields(tensor) {
@@ -178,16 +196,29 @@ fn inline_in_tensor<'a, E: From<OnnxError>>(
                 // values, which leaves an earlier `EXTERNAL` in effect.
                 is_external |= location != data_location::DEFAULT;
             }
-            _ => chunks.push(tensor[field.start..field.end].into()),
+            _ => chunks.push(Chunk::Bytes(tensor[field.start..field.end].into())),
         }
     }
     if !is_external {
         return Ok(None);
     }
-    let content = read(external)?;
-    chunks.push(encode_header(tensor_proto::RAW_DATA, content.len()).into());
-    chunks.push(content.into());
+    let length = measure(&external)?;
+    chunks.push(Chunk::Bytes(encode_header(tensor_proto::RAW_DATA, length as usize).into()));
+    chunks.push(Chunk::External(external, length));
     Ok(Some(chunks))
+}
+
+/// Joins `chunks` in memory, with what `read` returns for each external tensor.
+#[cfg(test)]
+fn join(chunks: Vec<Chunk>, mut read: impl FnMut(ExternalData) -> Vec<u8>) -> Vec<u8> {
+    let mut file = Vec::new();
+    for chunk in chunks {
+        match chunk {
+            Chunk::Bytes(bytes) => file.extend(&*bytes),
+            Chunk::External(external, _) => file.extend(read(external)),
+        }
+    }
+    file
 }
 
 #[cfg(test)]
@@ -268,11 +299,11 @@ mod tests {
         };
         let with_external_data = inner(external("w", &[2], "data.bin", 8));
         let mut requested = Vec::new();
-        let inlined = inline_external_data(&with_external_data, &mut |external| {
+        let chunks = inline_external_data::<OnnxError>(&with_external_data, &mut |_| Ok(8));
+        let inlined = join(chunks.expect("valid").expect("changed"), |external| {
             requested.push(external);
-            Ok::<_, OnnxError>(vec![7; 8])
+            vec![7; 8]
         });
-        let inlined = inlined.expect("valid").expect("changed").concat();
         let file = "data.bin".into();
         let offset = 8;
         let length = None;

@@ -131,10 +131,12 @@ impl Context {
 
     /// Locates the files of a published model. Returns `None` if the catalog no longer has them.
     pub(crate) fn model_files(&self, model: &Model) -> Option<ModelFiles> {
+        let further = model.further_weights.iter().map(|file| self.locate_file(file));
         Some(ModelFiles {
             key: model.key(),
             manifest: self.locate_file(&model.manifest)?,
             weights: self.locate_file(&model.weights)?,
+            further_weights: further.collect::<Option<_>>()?,
         })
     }
 

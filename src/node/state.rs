@@ -464,8 +464,7 @@ impl ReplicatedState {
         if is_new && known.is_some_and(|known| known.model.digest != model.digest) {
             return Err(Refusal::ModelReplaced(model.name));
         }
-        self.check_exists(&model.manifest)?;
-        self.check_exists(&model.weights)?;
+        model.files().try_for_each(|file| self.check_exists(file))?;
         let before = self.jobs.model_blobs();
         let version =
             self.jobs.publish(model).ok_or(Refusal::TooManyModels { limit: MODELS_MAX })?;
@@ -564,6 +563,7 @@ mod tests {
             origin: ModelOrigin::ModelDirectory,
             task: Default::default(),
             labels: 0,
+            further_weights: Vec::new(),
             manifest,
             weights,
         }

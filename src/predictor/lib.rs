@@ -15,7 +15,7 @@
 //! let spec = RowSpec::new(&OutputRequest::default(), &manifest)?;
 //! println!("{:?}", spec.schema());
 //!
-//! let weights = read("pets.onnx")?;
+//! let weights = [dlc_model::weights::WeightsFile::open("pets.onnx".as_ref())?];
 //! let mut loader = ModelLoader::new(Device::Cpu, "bin".as_ref())?;
 //! let mut predictor = Predictor::load(&mut loader, manifest, &weights, Precision::Full)?;
 //! for row in predictor.predict(&[read("cat.jpg")?, read("dog.png")?], &spec)? {

@@ -7,11 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_image::{InputSpec, View};
-use dlc_model::backend::{Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle};
+use dlc_model::backend::{
+    Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, WeightsError,
+};
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError, StopSignal};
 use dlc_model::tensor::NamedTensors;
+use dlc_model::weights::{self, WeightsFile};
 use dlc_protocol::job::{Decoding, DecodingScale, OutputSpec};
 use dlc_protocol::model::precision::Precision;
 use dlc_protocol::outcome::Outcome;
@@ -131,6 +134,7 @@ impl LoadedModel {
     }
 
     /// Starts the subprocesses of a model, and of its models for `--each-box` and `--also`.
+    /// `weights` has the files of all these models, in that order.
     ///
     /// # Errors
     ///
@@ -138,7 +142,7 @@ impl LoadedModel {
     pub fn load(
         loader: &mut dyn BackendLoader,
         manifest: Manifest,
-        weights: &[u8],
+        weights: &[WeightsFile],
         precision: Precision,
     ) -> Result<LoadedModel, BackendError> {
         match manifest.bundle {
@@ -151,12 +155,13 @@ impl LoadedModel {
     pub(crate) fn load_without_extras(
         loader: &mut dyn BackendLoader,
         mut manifest: Manifest,
-        weights: &[u8],
+        weights: &[WeightsFile],
         precision: Precision,
     ) -> Result<LoadedModel, BackendError> {
-        // The weights of both models are concatenated. Without a second model, `rest` is empty.
-        let offset = manifest.each_box.as_ref().map_or(usize::MAX, |second| second.offset);
-        let (own, rest) = weights.split_at(offset.min(weights.len()));
+        // Without a second model, `rest` is empty.
+        let offset = manifest.each_box.as_ref().map_or(u64::MAX, |second| second.offset as u64);
+        let (own, rest) = weights::split_at(weights, offset);
+        let [own] = &own[..] else { return Err(WeightsError::Misaligned.into()) };
         let backend = loader.load(&mut manifest, own)?;
         let mut model = LoadedModel::new(backend, manifest);
         if precision == Precision::Half {
@@ -164,7 +169,7 @@ impl LoadedModel {
         }
         if let Some(second) = &model.manifest.each_box {
             model.each_box =
-                Some(LoadedModel::load(loader, second.manifest.clone(), rest, precision)?.into());
+                Some(LoadedModel::load(loader, second.manifest.clone(), &rest, precision)?.into());
         }
         Ok(model)
     }

@@ -9,6 +9,7 @@ use crossbeam_channel::{Receiver, bounded};
 use dlc_image::Warning;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::precision::{ArithmeticChoice, Precision};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
@@ -56,7 +57,7 @@ pub struct Row {
 /// A model that turns image files into rows: see the [example](crate).
 pub struct Predictor<'a> {
     loader: &'a mut dyn BackendLoader,
-    weights: &'a [u8],
+    weights: Vec<WeightsFile>,
     precision: Precision,
     model: Arc<LoadedModel>,
     quarantine: Mutex<Quarantine>,
@@ -75,13 +76,13 @@ impl<'a> Predictor<'a> {
     pub fn load(
         loader: &'a mut dyn BackendLoader,
         manifest: Manifest,
-        weights: &'a [u8],
+        weights: &[WeightsFile],
         precision: Precision,
     ) -> Result<Predictor<'a>, BackendError> {
         let model = LoadedModel::load(loader, manifest, weights, precision)?.into();
         Ok(Predictor {
             loader,
-            weights,
+            weights: weights.into(),
             model,
             precision,
             quarantine: Mutex::default(),
@@ -181,7 +182,7 @@ impl<'a> Predictor<'a> {
             return Ok(());
         }
         let manifest = self.model.manifest.clone();
-        match LoadedModel::load(self.loader, manifest, self.weights, self.precision) {
+        match LoadedModel::load(self.loader, manifest, &self.weights, self.precision) {
             Ok(model) => self.model = model.into(),
             // The same model has loaded before, so the model is not at fault.
             Err(error) => {

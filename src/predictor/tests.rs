@@ -10,6 +10,7 @@ use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::ModelOrigin;
 use dlc_protocol::model::precision::Precision;
 use dlc_protocol::scheduler::failure::{Failure, Fault};
@@ -57,8 +58,17 @@ struct FakeLoader {
     capacity: Option<usize>,
 }
 
+/// Returns the files of a model, whose content the fake loader ignores.
+pub(crate) fn weights(content: &[u8]) -> [WeightsFile; 1] {
+    [WeightsFile::from_bytes(content).unwrap()]
+}
+
 impl BackendLoader for FakeLoader {
-    fn load(&mut self, _: &mut Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
+    fn load(
+        &mut self,
+        _: &mut Manifest,
+        _: &WeightsFile,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
         if self.capacity == Some(self.loads) {
             return Err(BackendError::ModelOutOfMemory);
         }
@@ -183,7 +193,8 @@ fn image(brightness: u8) -> Vec<u8> {
 }
 
 fn predict(loader: &mut FakeLoader, files: &[Vec<u8>]) -> Result<Vec<Row>, Failure> {
-    let mut predictor = Predictor::load(loader, manifest(), b"", Precision::Full).unwrap();
+    let mut predictor =
+        Predictor::load(loader, manifest(), &weights(b"m"), Precision::Full).unwrap();
     predictor.sleep = |_| {};
     predictor.predict(files, &spec())
 }
@@ -322,7 +333,8 @@ fn an_image_that_a_healthy_runner_rejects_costs_no_restart() {
     assert_eq!(loader.loads, 1);
 
     // A node restarts the runner after any failure that a pass reports.
-    let model = LoadedModel::load(&mut loader, manifest(), b"", Precision::Full).unwrap();
+    let model =
+        LoadedModel::load(&mut loader, manifest(), &weights(b"m"), Precision::Full).unwrap();
     let pass = Pass::new(model.into(), spec(), 1, bounded(1).0);
     pass.feed.push(0, decoder::decode(image(REJECTED), &manifest().input.into()));
     pass.feed.close();
@@ -333,7 +345,8 @@ fn an_image_that_a_healthy_runner_rejects_costs_no_restart() {
 #[test]
 fn a_pass_that_has_used_up_its_memory_begins_no_batch_and_keeps_all_its_rows() {
     let model =
-        LoadedModel::load(&mut FakeLoader::default(), manifest(), b"", Precision::Full).unwrap();
+        LoadedModel::load(&mut FakeLoader::default(), manifest(), &weights(b"m"), Precision::Full)
+            .unwrap();
     let mut pass = Pass::new(model.into(), spec(), 100, bounded(1).0);
     pass.row_bytes_max = 1;
     for index in 0..100 {
@@ -358,7 +371,8 @@ fn a_warning_comes_with_its_row() {
 #[test]
 fn the_model_starts_before_all_images_are_decoded() {
     let model =
-        LoadedModel::load(&mut FakeLoader::default(), manifest(), b"", Precision::Full).unwrap();
+        LoadedModel::load(&mut FakeLoader::default(), manifest(), &weights(b"m"), Precision::Full)
+            .unwrap();
     let (drained, has_drained) = bounded(1);
     let pass = Pass::new(model.into(), spec(), 8, drained);
     let feed = pass.feed.clone();
@@ -376,7 +390,7 @@ fn the_model_starts_before_all_images_are_decoded() {
 /// Returns the manifest of a job that runs the fake model twice: as its first model, and as an
 /// extra model (`--also`) with the column `twin`.
 fn bundle() -> Manifest {
-    let extras = vec![ExtraModel { column: "twin".into(), offset: 0, manifest: manifest() }];
+    let extras = vec![ExtraModel { column: "twin".into(), offset: 1, manifest: manifest() }];
     let bundle =
         Bundle { first_name: manifest().name, first_origin: ModelOrigin::ModelDirectory, extras };
     Manifest { bundle: Some(bundle.into()), ..manifest() }
@@ -388,7 +402,7 @@ fn an_extra_model_that_fails_or_dies_is_named_and_spoils_no_other_row() {
     for failure in [REJECTED, KILLS_EVERY_RUNNER] {
         let files = Vec::from_iter([failure].into_iter().chain(0..20).map(image));
         let mut loader = FakeLoader::default();
-        let rows = Predictor::load(&mut loader, bundle(), b"", Precision::Full)
+        let rows = Predictor::load(&mut loader, bundle(), &weights(b"mm"), Precision::Full)
             .unwrap()
             .predict(&files, &spec)
             .unwrap();
@@ -404,6 +418,6 @@ fn an_extra_model_that_fails_or_dies_is_named_and_spoils_no_other_row() {
 #[test]
 fn a_machine_without_the_memory_for_all_models_says_so() {
     let mut loader = FakeLoader { capacity: Some(1), ..FakeLoader::default() };
-    let error = LoadedModel::load(&mut loader, bundle(), b"", Precision::Full).err();
+    let error = LoadedModel::load(&mut loader, bundle(), &weights(b"mm"), Precision::Full).err();
     assert_eq!(error, Some(BackendError::BundleOutOfMemory(2)));
 }

@@ -19,7 +19,7 @@ pub use self::jobs::{JobInfo, JobStats, JobStatus, JobSummary, Straggler};
 pub use self::members::{
     DashboardAddress, EventFilter, EventTopic, LogState, MemberInfo, RecordedEvent, Role,
 };
-pub use self::models::{LocalModel, ModelDevice, PublishedModel};
+pub use self::models::{LocalModel, LocalWeights, ModelDevice, PublishedModel};
 pub use self::refusal::Refusal;
 pub use self::replicas::{
     LOST_REPLICAS_MAX, LostReplicas, ShardReplicas, StoredVersion, UNDER_REPLICATED_MAX,
@@ -97,6 +97,19 @@ pub enum ConnectionRequest {
         file: ModelFile,
         /// The byte offset to read from.
         offset: u64,
+    },
+    /// Describes a weights file in this node's model directory. The replies are `Fetching` while
+    /// the node downloads the file, and then `LocalWeights`.
+    DescribeLocalWeights(ModelFile),
+    /// Has a temporary node use a file on its machine as its replica of an upload, without a copy.
+    /// Any other node refuses that, because its clients must not read its files.
+    BorrowFile {
+        /// The upload, with the size and the digest of the file.
+        blob: Blob,
+        /// The node that the coordinator has chosen for the replica.
+        holder: ServerId,
+        /// The path of the file.
+        path: String,
     },
     /// Lists the blobs in one of the [`BLOB_SHARDS`] shard directories on this node's disk.
     ListShard(u8),
@@ -334,6 +347,8 @@ pub enum Reply {
     Events(Vec<RecordedEvent>),
     /// Reply to `LocalModels`.
     LocalModels(Vec<LocalModel>),
+    /// Reply to `DescribeLocalWeights`.
+    LocalWeights(LocalWeights),
     /// Reply to `RateChart`.
     RateChart(RateChart),
     /// Reply to `LogState`.
@@ -361,8 +376,8 @@ pub enum Reply {
     /// Reply to `ReadLocalModel` and `ReadPart`: the bytes from the offset on; empty at the end of
     /// the file. Reply to `Thumbnail`: the JPEG.
     Bytes(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// Reply to `ReadLocalModel`: the node is still downloading the model, so send the request
-    /// again. Carries the latest line of progress, which may be empty.
+    /// Reply to `DescribeLocalWeights` and `ReadLocalModel`: the node is still downloading the
+    /// model, so send the request again. Carries the latest line of progress, which may be empty.
     Fetching(String),
     /// Reply to `Dashboard`.
     Dashboard(DashboardAddress),

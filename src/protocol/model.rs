@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use self::precision::Precision;
+use crate::encoding::stored::since;
 use crate::sdfs::LocatedBlob;
 use crate::types::{Blob, BlobId, Digest, FileName, ModelName};
 
@@ -263,7 +264,7 @@ pub struct Model {
     pub name: ModelName,
     /// The manifest file.
     pub manifest: FileRef,
-    /// The weights file.
+    /// The weights file, which for a composite model is that of its first model.
     pub weights: FileRef,
     /// The [digest](Model::digest_of) of the model's files. Nodes reload the model when it changes.
     pub digest: Digest,
@@ -273,6 +274,10 @@ pub struct Model {
     pub task: OutputKind,
     /// The number of the model's labels; 0 for an embedding model.
     pub labels: u32,
+    /// The weights files of the models of `--each-box` and `--also`, in that order. Release 0.4 has
+    /// appended their content to `weights` instead.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub further_weights: Vec<FileRef>,
 }
 
 impl Model {
@@ -281,7 +286,13 @@ impl Model {
         ModelKey::new(self.name.clone(), self.digest)
     }
 
-    /// Computes a model's digest from the digests of its manifest and weights.
+    /// Iterates over all files of the model.
+    pub fn files(&self) -> impl Iterator<Item = &FileRef> {
+        [&self.manifest, &self.weights].into_iter().chain(&self.further_weights)
+    }
+
+    /// Computes a model's digest from the digests of its manifest and weights. The manifest of a
+    /// composite model has the digests of its further weights.
     pub fn digest_of(manifest: Digest, weights: Digest) -> Digest {
         Digest::of(&[manifest.0, weights.0].concat())
     }
@@ -296,4 +307,18 @@ pub struct ModelFiles {
     pub manifest: LocatedBlob,
     /// The weights file.
     pub weights: LocatedBlob,
+    /// The files of [`Model::further_weights`].
+    pub further_weights: Vec<LocatedBlob>,
+}
+
+impl ModelFiles {
+    /// Iterates over the weights files of all models, in their order.
+    pub fn all_weights(&self) -> impl Iterator<Item = &LocatedBlob> {
+        std::iter::once(&self.weights).chain(&self.further_weights)
+    }
+
+    /// Returns the size of all weights files together.
+    pub fn weights_bytes(&self) -> u64 {
+        self.all_weights().map(|file| file.blob.bytes).sum()
+    }
 }

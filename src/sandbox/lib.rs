@@ -12,6 +12,7 @@
 //! | `files`, `syscalls` | subprocess | the Landlock rules and the seccomp filter |
 //! | `limits` | subprocess | limits on CPU time and memory |
 //! | `shared_memory` | both | bulk input, which only the parent writes |
+//! | `descriptors` | both | passes the one file that a runner may read, its weights |
 //! | `exporter` | both | the profile of the exporter, which is a Python program and serves no requests |
 //!
 //! Messages are length-prefixed byte strings on a Unix socket. The subprocess sends an empty
@@ -20,6 +21,7 @@
 //! error as a direct call would. A *workload* is the code that serves the requests, such as a model
 //! or a decoder. The workloads are in `dlc_inference`.
 
+mod descriptors;
 mod exporter;
 mod files;
 mod limits;

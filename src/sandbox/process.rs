@@ -2,7 +2,7 @@
 //! it stops making progress. Nothing that the process sends is trusted.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::Path;
@@ -17,7 +17,8 @@ use tempfile::TempDir;
 
 use super::shared_memory::SharedMemory;
 use super::{
-    SANDBOX_FLAG, SCRATCH_VARIABLE, SWITCH_VARIABLE, SandboxError, receive, receive_response, send,
+    SANDBOX_FLAG, SCRATCH_VARIABLE, SWITCH_VARIABLE, SandboxError, descriptors, receive,
+    receive_response, send,
 };
 
 /// The path of the running executable, which stays valid even if the file has since been replaced.
@@ -111,13 +112,29 @@ impl Sandbox {
         shared_bytes: usize,
         libraries: Option<&Path>,
     ) -> Result<Sandbox, SandboxError> {
+        Sandbox::start_with_file(program, arguments, shared_bytes, libraries, None)
+    }
+
+    /// Like [`Sandbox::start`], but also lets the process read one open `file`. The process takes
+    /// it with [`Server::receive_file`](super::Server::receive_file).
+    ///
+    /// # Errors
+    ///
+    /// As for [`Sandbox::start`].
+    pub fn start_with_file(
+        program: &Path,
+        arguments: &[&str],
+        shared_bytes: usize,
+        libraries: Option<&Path>,
+        file: Option<BorrowedFd>,
+    ) -> Result<Sandbox, SandboxError> {
         let failed = |error| SandboxError::Spawn(format!("{}: {error}", program.display()));
         let mut command = sandbox_command(program, arguments);
         let _scratch = match libraries {
             Some(libraries) => Some(configure_libraries(&mut command, libraries).map_err(failed)?),
             None => None,
         };
-        let sandbox = Sandbox::spawn(command, shared_bytes).map_err(failed)?;
+        let sandbox = Sandbox::spawn(command, shared_bytes, file).map_err(failed)?;
         let stderr = sandbox.child.lock().stderr.take().expect("it is piped");
         // The process sends an empty message once it is confined.
         let Err(error) = receive(&mut sandbox.watched_socket(), 0) else {
@@ -125,7 +142,9 @@ impl Sandbox {
         };
         // A process that fails closes its socket before it says why, and then exits by itself. Any
         // other process must be killed first, or reading its error output would block.
-        let is_exiting = error.kind() == ErrorKind::UnexpectedEof;
+        // The socket is reset if the process has not taken its file.
+        let is_exiting =
+            matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset);
         let death = if is_exiting { None } else { Some(sandbox.kill_and_diagnose(&error)) };
         let mut diagnostic = String::new();
         let _ = stderr.take(DIAGNOSTIC_BYTES_MAX).read_to_string(&mut diagnostic);
@@ -133,8 +152,15 @@ impl Sandbox {
         Err(diagnostic.lines().last().map_or(death, |line| SandboxError::Spawn(line.into())))
     }
 
-    fn spawn(mut command: Command, shared_bytes: usize) -> io::Result<Sandbox> {
+    fn spawn(
+        mut command: Command,
+        shared_bytes: usize,
+        file: Option<BorrowedFd>,
+    ) -> io::Result<Sandbox> {
         let (socket, child_end) = UnixStream::pair()?;
+        if let Some(file) = file {
+            descriptors::send(&socket, file)?;
+        }
         socket.set_read_timeout(Some(POLL_PERIOD))?;
         socket.set_write_timeout(Some(POLL_PERIOD))?;
         let (memory, memory_file) = SharedMemory::create(shared_bytes)?;

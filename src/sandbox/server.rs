@@ -19,7 +19,9 @@ use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout, stdin, stdout};
 use serde::Serialize;
 
 use super::shared_memory::{SLOTS, SharedMemory};
-use super::{Hardware, SWITCH_VARIABLE, files, is_off, receive, send, send_response, syscalls};
+use super::{
+    Hardware, SWITCH_VARIABLE, descriptors, files, is_off, receive, send, send_response, syscalls,
+};
 
 /// A request from [`Sandbox::request`](super::Sandbox::request), as the sandbox process receives
 /// it.
@@ -68,6 +70,16 @@ impl Server {
             _ => Err(io::Error::other("a library has started a thread")),
         })?;
         Ok(Server { socket, memory, hardware })
+    }
+
+    /// Takes the file of [`Sandbox::start_with_file`](super::Sandbox::start_with_file). Once the
+    /// process serves requests, it can receive no further file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the parent has closed the socket without sending a file.
+    pub fn receive_file(&self) -> io::Result<File> {
+        descriptors::receive(&self.socket)
     }
 
     /// Restricts the system calls of this process, and passes each request to `work`.

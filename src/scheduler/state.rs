@@ -142,7 +142,7 @@ impl Jobs {
     /// of unfinished jobs, with the parameters of their postprocessors.
     pub fn model_blobs(&self) -> BTreeSet<BlobId> {
         let published = self.models.values().map(|published| &published.model);
-        let files = published.flat_map(|model| [model.manifest.blob, model.weights.blob]);
+        let files = published.flat_map(Model::files).map(|file| file.blob);
         files.chain(self.unfinished().flat_map(Job::model_blobs)).collect()
     }
 

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{self, ErrorKind, Seek as _, Write as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,6 +101,25 @@ impl PullSink for Vec<Vec<u8>> {
     }
 
     fn finish(&mut self, _: usize) -> Result<(), Infallible> {
+        Ok(())
+    }
+}
+
+/// Writes a single blob to a file.
+impl PullSink for File {
+    type Error = io::Error;
+
+    fn begin(&mut self, index: usize, _: u64) -> io::Result<()> {
+        assert_eq!(index, 0, "a file takes one blob");
+        self.set_len(0)?;
+        self.rewind()
+    }
+
+    fn append(&mut self, _: usize, bytes: &[u8]) -> io::Result<()> {
+        self.write_all(bytes)
+    }
+
+    fn finish(&mut self, _: usize) -> io::Result<()> {
         Ok(())
     }
 }

@@ -1,6 +1,23 @@
-//! What this machine's processor can do with bfloat16.
+//! Which processor this machine has, and what it can do with bfloat16.
 
 use std::sync::OnceLock;
+
+/// The lines of `/proc/cpuinfo` that name a processor and its instructions, on x86 and on Arm.
+const DESCRIBING_KEYS: [&str; 4] = ["model name", "flags", "CPU part", "Features"];
+
+/// Returns a text that is equal on machines with the same kind of processor.
+pub fn describe() -> &'static str {
+    static DESCRIPTION: OnceLock<String> = OnceLock::new();
+    DESCRIPTION.get_or_init(|| {
+        let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        // Under emulation, the file describes another architecture than the program's.
+        let mut lines = vec![std::env::consts::ARCH];
+        for key in DESCRIBING_KEYS {
+            lines.extend(cpuinfo.lines().find(|line| line.starts_with(key)));
+        }
+        lines.join("\n")
+    })
+}
 
 /// How a processor computes in bfloat16, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -45,6 +45,7 @@ mod shares;
 mod slurm;
 mod stall;
 mod standalone;
+mod start;
 mod tables;
 mod tasks;
 mod temporary_datasets;

@@ -12,6 +12,7 @@ use dlc_inference::ModelLoader;
 use dlc_model::backend::{BackendLoader as _, Device};
 use dlc_model::manifest::Manifest;
 use dlc_model::tensor::{EMBEDDING, InputTensor, PROBABILITIES};
+use dlc_model::weights::WeightsFile;
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::measurements::memory_kib;
 use test_support::onnx::columns;
@@ -250,23 +251,25 @@ fn loader() -> ModelLoader {
     ModelLoader::new(Device::Cpu, &programs).unwrap()
 }
 
-fn lenet() -> (Manifest, Vec<u8>) {
+fn lenet() -> (Manifest, WeightsFile) {
     let manifest = Manifest::read(&root().join("models/lenet.toml")).unwrap();
-    let weights = fs::read(root().join("models").join(&manifest.weights)).unwrap();
+    let weights = WeightsFile::open(&root().join("models").join(&manifest.weights)).unwrap();
     (manifest, weights)
 }
 
 #[test]
 fn models_with_the_same_weights_share_a_runner_but_not_its_checks() {
     let mut loader = loader();
-    let (mut manifest, mut weights) = lenet();
+    let (mut manifest, weights) = lenet();
     let first = loader.load(&mut manifest, &weights).unwrap();
     manifest.labels.reverse();
     assert!(Arc::ptr_eq(&first, &loader.load(&mut manifest, &weights).unwrap()));
     manifest.labels.pop();
     let error = loader.load(&mut manifest, &weights).err().expect("ten outputs");
     assert!(error.to_string().contains("the model has 10"), "{error}");
-    *weights.last_mut().unwrap() ^= 1;
+    let mut content = weights.map().unwrap().to_vec();
+    *content.last_mut().unwrap() ^= 1;
+    let weights = WeightsFile::from_bytes(&content).unwrap();
     let error = loader.load(&mut manifest, &weights).err().expect("another digest");
     assert!(error.to_string().contains("have digest"), "{error}");
 }

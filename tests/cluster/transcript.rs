@@ -56,5 +56,7 @@ pub fn mask_measurements(text: &str) -> String {
         masked.push(format!("{parenthesis}{mask}{}", &word[unit.len()..]));
     }
     // A long duration has two units, such as minutes and seconds.
-    masked.concat().replace("TIME TIME", "TIME")
+    let masked = masked.concat().replace("TIME TIME", "TIME");
+    // A summary names its start only if that has taken long.
+    masked.replace("TIME to start, then ", "")
 }

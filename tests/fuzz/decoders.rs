@@ -148,7 +148,7 @@ const RESNET50: &[u8] = include_bytes!("../../models/resnet50.toml");
 
 fn onnx_file(bytes: &[u8]) {
     let _ = onnx::inline_external_data::<onnx::OnnxError>(bytes, &mut |external| {
-        Ok(external.file.into())
+        Ok(external.length.unwrap_or_default())
     });
     let _ = onnx::describe(bytes).and_then(|graph| onnx::adapt(bytes, &graph));
 }

@@ -198,6 +198,7 @@ impl Sim {
                     origin: ModelOrigin::ModelDirectory,
                     task: Default::default(),
                     labels: 0,
+                    further_weights: Vec::new(),
                 };
                 let publish = JobCommand::Publish { model, is_new: false };
                 let request = Request::Change(sim.next_request_id(), publish.into());

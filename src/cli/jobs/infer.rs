@@ -23,7 +23,6 @@ use dlc_client::{Client, ClientError, ErrorKind, registry};
 use dlc_model::postprocess::{self, ROWS};
 use dlc_protocol::client::{JobSummary, PublishedModel, Refusal};
 use dlc_protocol::job::{ExtraColumn, OutputSpec};
-use dlc_protocol::model::precision::Precision;
 use dlc_protocol::model::{ModelFiles, ModelOrigin, OutputKind};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::source::kept::KeptColumn;
@@ -42,7 +41,7 @@ use crate::jobs::wait;
 use crate::output::accuracy::add_accuracy;
 use crate::output::precision::Suggestion;
 use crate::output::report::ReportFile;
-use crate::output::summary::{self, Pace};
+use crate::output::summary::{self, Times};
 use crate::output::table_output::{STDOUT, TableOutput, TablePath, is_table_path};
 use crate::syntax::{arguments, labels};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
@@ -308,6 +307,7 @@ fn prepare(
     if out.is_some() && !is_path {
         return Err(ClientError::Refused(Refusal::TableOfUpload(dataset.name)).into());
     }
+    let has_table = out.as_deref().is_some_and(destination::may_have_table);
     request.dataset = dataset.name;
     let model = jobs::find_model(client, &request)?;
     let mut job = request.prepare(client, &model, labels)?;
@@ -315,13 +315,11 @@ fn prepare(
     if job.spec.output.kind == OutputKind::Classification && is_path {
         warn_of_flowers(&model);
     }
-    let key = job.spec.model.clone();
     job.unshared = dataset.unshared;
-    // Publishing has loaded the model only at full precision. The job should not begin with a wait
-    // for its only node, which may even have to download OpenVINO.
-    if node == NodeKind::Temporary && key.precision == Precision::Half {
-        let files = ModelFiles { key, manifest: model.manifest, weights: model.weights };
-        registry::warm_up(client, &files)?;
+    // An existing table may refuse the job, or have all its rows, so the node loads the model only
+    // when an input needs it. Any other job needs the model, which should fail before it begins.
+    if node == NodeKind::Temporary && !has_table {
+        registry::warm_up(client, &ModelFiles { key: job.spec.model.clone(), ..model.files() })?;
     }
     Ok(job)
 }
@@ -350,14 +348,14 @@ fn wait_and_write(
     let mut json = wait::describe(&ended);
     json["rows"] = json!(ended.stats.count);
     if let Err(error) = wait::check_completed(&ended) {
+        json["total_seconds"] = json!(caller.started.elapsed().as_secs_f64());
         return wait::finish(Err(error), json, caller);
     }
     wait::announce_limit(&ended);
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
     let written = output.write(results, caller)?;
-    let pace = Pace { images: written.rows, seconds: started.elapsed().as_secs_f64() };
-    json["seconds"] = json!(pace.seconds);
+    let times = Times::until_now(caller.started, started);
     json["bytes"] = json!(written.bytes);
     // The table comes first, so that a failure of the report loses no rows.
     if let Some(report) = report {
@@ -366,7 +364,9 @@ fn wait_and_write(
     // When the Python package runs the command, the path is a temporary file that means nothing to
     // the user.
     let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
-    let mut text = summary::of_file(shown_path, written.bytes, pace);
+    let times = times.with_total_since(caller.started);
+    times.add_to(&mut json);
+    let mut text = summary::of_file(shown_path, &written, times);
     add_accuracy(client, &ended, &mut text, &mut json);
     text += &summary::name_listers(&ended);
     // Nothing shows that the reader of a pipe has kept the rows, so only a file frees them.

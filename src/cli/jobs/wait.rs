@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::error::{EXIT_BAD_ROWS, EXIT_FAILURE, Failure};
 use crate::output::precision::{PrecisionNotices, Suggestion};
-use crate::output::summary;
+use crate::output::summary::{self, Times};
 use crate::temporary_disk::{RowsNotStored, is_disk_full};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
@@ -246,7 +246,8 @@ fn summarize(ended: &JobSummary) -> String {
     let count = counted(stats.count, "row");
     let mut text = match (&info.parts, rows_moved_to) {
         (Some((parts, _)), _) => {
-            let table = summary::of_parts(ended, &parts.root, stats.seconds);
+            let times = Times::of_job(stats.seconds);
+            let table = summary::of_parts(ended, &parts.root, times);
             format!("Job {job} has ended. {table}{}", summary::locate_table(ended))
         }
         (None, Some(place)) => format!("Job {job} has ended, and its {count} went to {place}"),

@@ -1,8 +1,8 @@
 //! The temporary node that `dlc` starts for a single command when no node is running.
 //!
 //! The node has its own key and data directory in `TMPDIR`, and shares nothing with other commands.
-//! It reads the command's files in place. Under [Slurm](crate::launch::slurm), the nodes of several tasks
-//! form one cluster.
+//! It reads the command's files and its model in place. Under [Slurm](crate::launch::slurm), the
+//! nodes of several tasks form one cluster.
 //!
 //! Whichever process survives removes the directory:
 //!
@@ -40,8 +40,8 @@ use crate::cluster::members::{self, JoinMode};
 use crate::temporary_disk::{BYTES_LOW, RowsNotStored, free_bytes};
 use crate::{CommandError, command};
 
-/// Free space that the node needs to start, in bytes. That is enough for a built-in model, but a
-/// larger model or a large table needs more.
+/// Free space that the node needs to start, in bytes. A large table needs more, and so does a
+/// model that other nodes get too.
 const BYTES_MIN: u64 = 300 << 20;
 /// The free space, in bytes, that suffices to store a model of 2 GiB.
 const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
@@ -106,7 +106,7 @@ pub enum TemporaryNodeError {
     /// The file system cannot hold the model or the rows.
     #[error(
         "the disk of {parent} has {} MB free, which is too little for this command: it needs the \
-         size of the model and of the rows, and {} MB more. Free some space, or set TMPDIR to a \
+         size of the rows, and {} MB more. Free some space, or set TMPDIR to a \
          directory on another disk",
         .free / 1_000_000, BYTES_LOW / 1_000_000
     )]
@@ -265,7 +265,7 @@ impl TemporaryNode {
         let mut node = TemporaryNode { process, directory, relayed: 0, cleanup: None };
         let addr = node.read_address()?;
         node.relay_warnings();
-        let mut client = Client::new(addr, keyring).with_connect_timeout(START_TIME_MAX);
+        let mut client = Client::of_own_node(addr, keyring, START_TIME_MAX);
         if let Cluster::New(_) = cluster {
             let started = Instant::now();
             let joined = members::join(&mut client, JoinMode::New);

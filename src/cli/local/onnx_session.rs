@@ -8,6 +8,7 @@
 //! then a frame with the inputs of one pass. A response is two frames: the text of an error, which
 //! is empty if there is none, and the result.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
@@ -56,7 +57,8 @@ impl SessionArguments {
     /// sandbox. Also returns a JSON description of its inputs and outputs.
     fn start(&self) -> Result<(RawRunner, Vec<u8>), StartError> {
         let file = dlc_import::read_onnx_file(&self.model)?;
-        std::fs::write(&self.copy, &file)
+        File::create(&self.copy)
+            .and_then(|mut copy| io::copy(&mut file.reader(), &mut copy))
             .map_err(|cause| StartError::Write { path: self.copy.clone(), cause })?;
         Ok(RawRunner::start(&file)?)
     }

@@ -3,8 +3,8 @@
 //! A table in a directory can also have rows of earlier runs, which are unchanged, stale, or belong
 //! to vanished inputs.
 
-use std::fmt;
 use std::path::Path;
+use std::time::Instant;
 
 use dlc_protocol::client::JobSummary;
 use dlc_protocol::parts::{Landmark, PartsSpec, RunSummary};
@@ -13,46 +13,83 @@ use dlc_util::terminal::counted;
 use dlc_util::units::{format_bytes, format_number, format_seconds};
 use dlc_util::{parent, progress};
 use indicatif::HumanCount;
+use serde_json::Value;
 
 use crate::output::table_output::WrittenTable;
 
 const MILLION: f64 = 1e6;
+/// The summary names a start that has taken at least this long, and this share of the command.
+const START_SECONDS_MIN: f64 = 0.3;
+const START_SHARE_MIN: f64 = 0.1;
 /// The fewest results from which a trial is extrapolated. The first images are untypically slow.
 const TRIAL_RESULTS_MIN: u64 = 10;
 
-/// How long a job has taken for the images that it has computed.
+/// How long a command has taken, and how much of that its job has spent on computing.
 #[derive(Clone, Copy)]
-pub(crate) struct Pace {
-    pub(crate) images: u64,
-    pub(crate) seconds: f64,
+pub(crate) struct Times {
+    /// The time of the *start*: finding the model and the dataset, and loading the model.
+    start_seconds: f64,
+    job_seconds: f64,
+    total_seconds: f64,
 }
 
-impl fmt::Display for Pace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "in {}", format_seconds(self.seconds))?;
-        if self.images == 0 || self.seconds == 0.0 {
-            return Ok(());
+impl Times {
+    /// Returns the times of a job whose command has not waited for it.
+    pub(crate) fn of_job(seconds: f64) -> Times {
+        Times { start_seconds: 0.0, job_seconds: seconds, total_seconds: seconds }
+    }
+
+    /// Returns the times of a job that has just ended, given when the `command` and the `computing`
+    /// have begun.
+    pub(crate) fn until_now(command: Instant, computing: Instant) -> Times {
+        let job_seconds = computing.elapsed().as_secs_f64();
+        let start_seconds = computing.duration_since(command).as_secs_f64();
+        Times { start_seconds, job_seconds, total_seconds: start_seconds + job_seconds }
+    }
+
+    /// Extends the total to all that the `command` has done since its job has ended, such as a
+    /// report.
+    pub(crate) fn with_total_since(self, command: Instant) -> Times {
+        Times { total_seconds: command.elapsed().as_secs_f64(), ..self }
+    }
+
+    /// Adds the job's time and the total to the command's `--json` object.
+    pub(crate) fn add_to(self, json: &mut Value) {
+        json["seconds"] = self.job_seconds.into();
+        json["total_seconds"] = self.total_seconds.into();
+    }
+
+    /// Gives the command's time, and the rate at which its job has computed these `images`.
+    fn describe(self, images: u64) -> String {
+        let total = format!("in {}", format_seconds(self.total_seconds));
+        if images == 0 || self.job_seconds == 0.0 {
+            return total;
         }
-        write!(f, " ({} images/s)", format_number(self.images as f64 / self.seconds))
+        let rate = format!("{} images/s", format_number(images as f64 / self.job_seconds));
+        if self.start_seconds < START_SECONDS_MIN.max(START_SHARE_MIN * self.total_seconds) {
+            return format!("{total} ({rate})");
+        }
+        format!("{total} ({} to start, then {rate})", format_seconds(self.start_seconds))
     }
 }
 
 /// Summarizes a table that the command has written itself, to the file `path`, or to a stream if
 /// `path` is `None`.
-pub(crate) fn of_file(path: Option<&str>, bytes: u64, pace: Pace) -> String {
-    let rows = counted(pace.images, "row");
-    let size = format_bytes(bytes);
+pub(crate) fn of_file(path: Option<&str>, written: &WrittenTable, times: Times) -> String {
+    let rows = counted(written.rows, "row");
+    let pace = times.describe(written.rows);
+    let size = format_bytes(written.bytes);
     match path {
         Some(path) => format!("wrote {rows} to {path} {pace}, {size}"),
         None => format!("computed {rows} {pace}, {size}"),
     }
 }
 
-/// Summarizes the table in the directory `out`, after a job that ran for `seconds`.
+/// Summarizes the table in the directory `out`.
 pub(crate) fn of_parts(
     JobSummary { info, stats, .. }: &JobSummary,
     out: &str,
-    seconds: f64,
+    times: Times,
 ) -> String {
     let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
     let run = progress.run();
@@ -70,7 +107,7 @@ pub(crate) fn of_parts(
     }
     let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
     let comma = if counts.len() > 1 { "," } else { "" };
-    let pace = Pace { images: computed, seconds };
+    let pace = times.describe(computed);
     let mut text = format!("{out} has {rows}: {}{comma} {pace}", counts.join(", "));
     if let Some(table) = &progress.table {
         text += &format!(", {}", format_bytes(table.bytes));
@@ -175,6 +212,19 @@ fn format_roughly(seconds: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_noticeable_start_is_named() {
+        for (job_seconds, total_seconds, images, text) in [
+            (2.0, 5.0, 40, "in 5.0 s (3.0 s to start, then 20 images/s)"),
+            (50.0, 53.0, 100, "in 53 s (2.0 images/s)"),
+            (0.1, 0.2, 1, "in 0.2 s (10 images/s)"),
+            (0.02, 0.9, 0, "in 0.9 s"),
+        ] {
+            let start_seconds = total_seconds - job_seconds;
+            assert_eq!(Times { start_seconds, job_seconds, total_seconds }.describe(images), text);
+        }
+    }
 
     #[test]
     fn an_estimate_has_two_significant_digits() {

@@ -1,9 +1,9 @@
 //! Joins the models of one job into a single *composite* model.
 //!
 //! `--each-box` makes a chain, and `--also` makes a bundle, whose first model may be a chain. The
-//! composite [manifest](dlc_model::manifest) contains the other manifests, and its weights file is
-//! the concatenation of all weights files. So the cluster stores, loads and schedules a composite
-//! model like any other model.
+//! composite [manifest](dlc_model::manifest) contains the other manifests, and the composite model
+//! refers to their weights files. So the cluster loads and schedules it like any other model, and
+//! stores no weights for it.
 //!
 //! The manifest's field `source` has the fingerprints by which a table detects a change of model.
 
@@ -18,7 +18,7 @@ use dlc_protocol::types::{Digest, ModelName};
 
 use super::stored::ModelContent;
 use super::{IfTaken, ModelCopy, RegistryError, identify, publish, published, read_manifest};
-use crate::{Client, ClientError, transfer};
+use crate::{Client, ClientError};
 
 /// The models of one job. `M` is a model's name before resolution, and the model itself afterwards.
 pub struct JobModels<M> {
@@ -39,13 +39,13 @@ struct Member {
 }
 
 impl<M> JobModels<M> {
-    /// Iterates over the models in the order in which their weights are concatenated.
+    /// Iterates over the models in the order of their weights files.
     pub fn iter(&self) -> impl Iterator<Item = &M> {
         let extras = self.also.iter().map(|(_, model)| model);
         std::iter::once(&self.first).chain(&self.each_box).chain(extras)
     }
 
-    /// Converts each model, in the order in which their weights are concatenated.
+    /// Converts each model, in the order of their weights files.
     fn try_map<T, E>(
         &self,
         mut convert: impl FnMut(&M, ModelSlot) -> Result<T, E>,
@@ -120,11 +120,12 @@ impl JobModels<PublishedModel> {
         if let Some(existing) = models.find(|entry| entry.manifest.blob.digest == digest) {
             return Ok(existing);
         }
-        let mut weights = Vec::new();
+        let mut files = Vec::new();
         for model in self.iter() {
-            weights.extend(transfer::read(client, &model.weights)?);
+            files.extend(model.files().all_weights().cloned());
         }
-        publish(client, &manifest, ModelContent::new(weights, "onnx"), origin, IfTaken::Replace)
+        let first = ModelContent::Stored(files.remove(0));
+        publish(client, &manifest, first, files, origin, IfTaken::Replace)
     }
 
     /// Returns a name for the composite model. The name includes the digest of the `joined`
@@ -148,12 +149,12 @@ fn read_member(client: &mut Client, model: &PublishedModel) -> Result<Member, Cl
     if !manifest.is_composite() {
         manifest.digest = Some(model.weights.blob.digest.to_string());
     }
-    let weights_bytes = model.weights.blob.bytes as usize;
+    let weights_bytes = model.files().weights_bytes() as usize;
     Ok(Member { manifest, origin: model.model.origin.clone(), weights_bytes })
 }
 
 impl JobModels<ModelCopy> {
-    /// Joins the job's models into a composite model in memory. A single model is returned
+    /// Joins the job's models into a composite model on this machine. A single model is returned
     /// unchanged.
     ///
     /// # Errors
@@ -163,7 +164,7 @@ impl JobModels<ModelCopy> {
             return Ok(self.first);
         }
         let members = self.try_map(|ModelCopy { manifest, weights, origin }, _| {
-            let weights_bytes = weights.len();
+            let weights_bytes = weights.iter().map(|file| file.bytes() as usize).sum();
             Ok::<_, ClientError>(Member {
                 manifest: manifest.clone(),
                 origin: origin.clone(),
@@ -171,7 +172,7 @@ impl JobModels<ModelCopy> {
             })
         });
         let (manifest, origin) = members?.join()?;
-        let weights = Vec::from_iter(self.iter().map(|model| &model.weights[..])).concat();
+        let weights = self.iter().flat_map(|model| model.weights.clone()).collect();
         Ok(ModelCopy { manifest, weights, origin })
     }
 }

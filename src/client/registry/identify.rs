@@ -24,7 +24,7 @@ pub fn identify(
         && manifest.architecture == Architecture::Onnx
         && !manifest.is_builtin()
     {
-        let file = transfer::read(client, &published.weights)?;
+        let file = transfer::read_weights(client, &published.weights)?;
         manifest.source = identity::of_onnx(&file).map_err(|cause| ImportError::Onnx {
             model: manifest.name.to_string(),
             cause: cause.into(),

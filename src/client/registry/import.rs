@@ -1,7 +1,7 @@
 //! Publishes an imported model under a free name.
 //!
 //! Importing has turned a user's model into ONNX weights and a [manifest](dlc_model::manifest).
-//! Publishing stores both in the cluster, after a warm-up on one node.
+//! Publishing stores both in the cluster.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -51,7 +51,7 @@ fn publish_under_free_name(
 ) -> Result<PublishedModel, ClientError> {
     let ImportedModel { weights: file, mut manifest, origin, path, is_chosen, .. } = model;
     let weights = manifest.weights_digest().expect("an imported model has a digest");
-    let content = ModelContent::with_digest(file, weights, "onnx");
+    let content = ModelContent::of_onnx(file, weights);
     loop {
         let models = published(client)?;
         // The cluster has one model per branch of a Hugging Face repository, so a new commit
@@ -95,7 +95,8 @@ fn publish_under_free_name(
             }
         }
         let name = &manifest.name;
-        let published = publish(client, &manifest, content.clone(), origin.clone(), if_taken);
+        let published =
+            publish(client, &manifest, content.clone(), Vec::new(), origin.clone(), if_taken);
         match &published {
             Ok(_) => terminal::detail(&format!("the cluster knows {display_name} as {name}")),
             // Another client took the name in the meantime.

@@ -175,7 +175,7 @@ impl Backbone {
     ) -> Result<PublishedModel, ClientError> {
         let weights = ModelContent::Stored(self.published.weights.clone());
         let origin = ModelOrigin::LinearProbe { trained_on };
-        super::publish(client, manifest, weights, origin, IfTaken::Replace)
+        super::publish(client, manifest, weights, Vec::new(), origin, IfTaken::Replace)
     }
 }
 

@@ -3,14 +3,18 @@
 //! That directory (`node --models`) has each model's weights, and its
 //! [manifest](dlc_model::manifest) `NAME.toml`.
 
+use std::io::Write;
+
 use dlc_model::manifest::Manifest;
-use dlc_protocol::client::{ConnectionRequest, LocalModel, PublishedModel, Reply};
+use dlc_model::weights::WeightsFile;
+use dlc_protocol::client::{ConnectionRequest, LocalModel, LocalWeights, PublishedModel, Reply};
 use dlc_protocol::model::ModelOrigin;
-use dlc_protocol::types::{ModelFile, ModelName};
+use dlc_protocol::types::{FileName, ModelFile, ModelName};
 
 use super::stored::ModelContent;
 use super::{IfTaken, RegistryError};
 use crate::error::{ErrorKind, OperationError};
+use crate::transfer::DownloadError;
 use crate::{Client, ClientError, ask};
 
 fn list(client: &mut Client) -> Result<Vec<LocalModel>, ClientError> {
@@ -43,10 +47,13 @@ pub(crate) fn publish(
     // Discard `source`, the digests of the checkpoint or ONNX file that the model came from,
     // because the manifest may have been copied from another model.
     let manifest = Manifest { source: Default::default(), ..read_manifest(client, name)? };
-    let weights = read_local(client, &manifest.weights)?;
-    let weights = ModelContent::new(weights, manifest.architecture.extension());
+    let file = manifest.weights.clone();
+    let request = ConnectionRequest::DescribeLocalWeights(file.clone());
+    let weights = ask!(client.request_fetched(request), Reply::LocalWeights)?;
+    let name = FileName::for_model(weights.digest, manifest.architecture.extension());
+    let weights = ModelContent::Local { name, file, weights };
     let origin = ModelOrigin::ModelDirectory;
-    super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
+    super::publish(client, &manifest, weights, Vec::new(), origin, IfTaken::Replace).map(Some)
 }
 
 /// Reads the manifest of a model in the node's model directory.
@@ -55,21 +62,50 @@ pub(crate) fn publish(
 /// The manifest is missing or invalid, or the request fails.
 fn read_manifest(client: &mut Client, name: &ModelName) -> Result<Manifest, ClientError> {
     let file = name.file("toml");
-    let manifest = Manifest::parse(&read_local(client, &file)?, &file.to_string());
+    let mut content = Vec::new();
+    download(client, &file, &mut content)?;
+    let manifest = Manifest::parse(&content, &file.to_string());
     Ok(manifest.map_err(RegistryError::Manifest)?)
 }
 
-/// Reads a file in the node's model directory.
-fn read_local(client: &mut Client, file: &ModelFile) -> Result<Vec<u8>, ClientError> {
-    let mut content = Vec::new();
+/// Opens the weights `file` in the node's model directory. It is downloaded into this user's cache,
+/// unless the node is this process's own.
+pub(super) fn open(
+    client: &mut Client,
+    file: &ModelFile,
+    weights: &LocalWeights,
+) -> Result<WeightsFile, ClientError> {
+    if client.has_own_node
+        && let Ok(in_place) = WeightsFile::open(weights.path.as_ref())
+    {
+        return Ok(in_place);
+    }
+    let cache = dlc_import::weights_cache();
+    let mut downloaded = Ok(());
+    let copy = cache.obtain(weights.digest, weights.bytes, |copy| {
+        downloaded = download(client, file, copy);
+        Ok::<(), DownloadError>(())
+    });
+    // A failed download also leaves a wrong copy, so its error is the cause.
+    downloaded?;
+    Ok(copy?)
+}
+
+/// Copies a file in the node's model directory to `out`.
+fn download(
+    client: &mut Client,
+    file: &ModelFile,
+    out: &mut impl Write,
+) -> Result<(), ClientError> {
+    let mut offset = 0;
     loop {
-        let request =
-            ConnectionRequest::ReadLocalModel { file: file.clone(), offset: content.len() as u64 };
+        let request = ConnectionRequest::ReadLocalModel { file: file.clone(), offset };
         let chunk = ask!(client.request_fetched(request), Reply::Bytes)?;
         if chunk.is_empty() {
-            return Ok(content);
+            return Ok(());
         }
-        content.extend_from_slice(&chunk);
+        out.write_all(&chunk).map_err(DownloadError::Cache)?;
+        offset += chunk.len() as u64;
     }
 }
 

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use dlc_protocol::client::{NodeRequest, PublishedModel, Refusal, Reply};
-use dlc_protocol::model::ModelFiles;
 use dlc_protocol::types::{ModelName, NodeId};
 use dlc_util::terminal;
 
@@ -49,7 +48,7 @@ pub fn preload(
     client: &mut Client,
     models: &[PublishedModel],
 ) -> Result<Vec<(NodeId, NotLoaded)>, ClientError> {
-    // A load briefly needs several times the model's size, so the largest model goes first, while
+    // A load briefly needs more than the model's size, so the largest model goes first, while
     // no other model takes memory.
     let mut models = models.to_vec();
     models.sort_by_key(|model| Reverse(model.weights.blob.bytes));
@@ -102,18 +101,13 @@ impl NodeLoads {
         if self.client.is_none() {
             self.client = caller.of_member(self.addr, CONNECT_TIMEOUT);
         }
-        for PublishedModel { model, manifest, weights, .. } in models {
+        for published in models {
             let Some(client) = &mut self.client else { return };
-            let name = &model.name;
+            let name = &published.model.name;
             if self.missing.get(name).is_some_and(NotLoaded::has_failed) {
                 continue;
             }
-            let files = ModelFiles {
-                key: model.key(),
-                manifest: manifest.clone(),
-                weights: weights.clone(),
-            };
-            match client.request(NodeRequest::TryModel(files.into())) {
+            match client.request(NodeRequest::TryModel(published.files().into())) {
                 // A node that is busy with other trials, or has not finished its join, is asked
                 // again.
                 Ok(Reply::Pending)

@@ -104,7 +104,7 @@ pub(crate) fn publish(
     }
     let origin = ModelOrigin::LinearProbe { trained_on: None };
     let weights = ModelContent::Stored(weights);
-    super::publish(client, &manifest, weights, origin, IfTaken::Replace).map(Some)
+    super::publish(client, &manifest, weights, Vec::new(), origin, IfTaken::Replace).map(Some)
 }
 
 /// Warns if a linear probe in the cluster differs from this user's saved probe of the same name, as

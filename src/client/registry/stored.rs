@@ -6,13 +6,13 @@
 //! The cluster does not delete the files during their publication, which lasts from the start of
 //! the upload to the registration of the model or job that uses them.
 
-use std::sync::Arc;
-
-use dlc_protocol::client::Refusal;
+use dlc_model::weights::WeightsFile;
+use dlc_protocol::client::{LocalWeights, Refusal};
 use dlc_protocol::model::publication::PublicationCommand;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{Digest, FileName};
+use dlc_protocol::types::{Digest, FileName, ModelFile};
 
+use super::local;
 use crate::transfer::Content;
 use crate::{Client, ClientError, transfer};
 
@@ -20,8 +20,10 @@ use crate::{Client, ClientError, transfer};
 /// labels or list of inputs.
 #[derive(Clone)]
 pub(super) enum ModelContent {
-    /// Bytes that SDFS may lack.
-    New { name: FileName, bytes: Arc<Vec<u8>>, digest: Digest },
+    /// Content that SDFS may lack.
+    New { name: FileName, content: Content, digest: Digest },
+    /// Weights in the node's model directory, which are read only if SDFS lacks them.
+    Local { name: FileName, file: ModelFile, weights: LocalWeights },
     /// A file of a model that the cluster already has.
     Stored(LocatedBlob),
 }
@@ -29,39 +31,58 @@ pub(super) enum ModelContent {
 impl ModelContent {
     pub(super) fn new(bytes: Vec<u8>, extension: &str) -> ModelContent {
         let digest = Digest::of(&bytes);
-        ModelContent::with_digest(bytes, digest, extension)
+        let name = FileName::for_model(digest, extension);
+        ModelContent::New { name, content: Content::Bytes(bytes.into(), digest), digest }
     }
 
-    pub(super) fn with_digest(bytes: Vec<u8>, digest: Digest, extension: &str) -> ModelContent {
-        let name = FileName::for_model(digest, extension);
-        ModelContent::New { name, bytes: bytes.into(), digest }
+    /// Refers to an imported ONNX `file`, which has this `digest`.
+    pub(super) fn of_onnx(file: WeightsFile, digest: Digest) -> ModelContent {
+        let name = FileName::for_model(digest, "onnx");
+        ModelContent::New { name, content: Content::Weights(file, digest), digest }
     }
 
     pub(super) fn name(&self) -> &FileName {
         match self {
-            ModelContent::New { name, .. } => name,
+            ModelContent::New { name, .. } | ModelContent::Local { name, .. } => name,
             ModelContent::Stored(file) => &file.blob.name,
         }
     }
 
     /// Uploads the content, unless SDFS has it already.
     pub(super) fn store(self, client: &mut Client) -> Result<LocatedBlob, ClientError> {
-        let (name, bytes, digest) = match self {
-            ModelContent::New { name, bytes, digest } => (name, bytes, digest),
-            ModelContent::Stored(file) => return Ok(file),
-        };
-        let newest = match transfer::locate(client, &name, 1) {
-            Ok(mut versions) => versions.pop().map(|version| version.file),
-            Err(ClientError::Refused(Refusal::NotFound(_))) => None,
-            Err(error) => return Err(error),
-        };
-        // A file whose replicas are all on dead nodes is uploaded again.
-        let is_usable = |file: &LocatedBlob| file.blob.digest == digest && !file.holders.is_empty();
-        match newest.filter(is_usable) {
-            Some(file) => Ok(file),
-            None => Ok(transfer::put_one(client, Content::Bytes(bytes, digest), &name)?.file),
+        match self {
+            ModelContent::Stored(file) => Ok(file),
+            ModelContent::New { name, content, digest } => {
+                store_if_missing(client, &name, digest, |_| Ok(content))
+            }
+            ModelContent::Local { name, file, weights } => {
+                store_if_missing(client, &name, weights.digest, |client| {
+                    Ok(Content::Weights(local::open(client, &file, &weights)?, weights.digest))
+                })
+            }
         }
     }
+}
+
+/// Locates the file `name` with this `digest`. If SDFS lacks it, uploads what `open` returns.
+fn store_if_missing(
+    client: &mut Client,
+    name: &FileName,
+    digest: Digest,
+    open: impl FnOnce(&mut Client) -> Result<Content, ClientError>,
+) -> Result<LocatedBlob, ClientError> {
+    let newest = match transfer::locate(client, name, 1) {
+        Ok(mut versions) => versions.pop().map(|version| version.file),
+        Err(ClientError::Refused(Refusal::NotFound(_))) => None,
+        Err(error) => return Err(error),
+    };
+    // A file whose replicas are all on dead nodes is uploaded again.
+    let is_usable = |file: &LocatedBlob| file.blob.digest == digest && !file.holders.is_empty();
+    if let Some(file) = newest.filter(is_usable) {
+        return Ok(file);
+    }
+    let content = open(client)?;
+    Ok(transfer::put_one(client, content, name)?.file)
 }
 
 /// Runs `work` while the cluster protects the SDFS `files` from garbage collection. Afterwards, the

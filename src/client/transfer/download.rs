@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
 use dlc_protocol::types::{FileName, Version};
@@ -99,6 +100,26 @@ pub(crate) fn read(client: &mut Client, file: &LocatedBlob) -> Result<Vec<u8>, C
     Err(DownloadError::NoIntactReplica(file.blob.name.clone()).into())
 }
 
+/// Like [`read`], for the weights of a model. They go into this user's cache instead of memory.
+///
+/// # Errors
+/// As for [`read`], or the cache cannot be written.
+pub(crate) fn read_weights(
+    client: &mut Client,
+    file: &LocatedBlob,
+) -> Result<WeightsFile, ClientError> {
+    let mut puller = Puller::new(client.dialer().clone(), None);
+    let weights = dlc_import::weights_cache().obtain(file.blob.digest, file.blob.bytes, |copy| {
+        let pulled = puller.read(std::slice::from_ref(file), copy);
+        match (pulled.sink_error, &pulled.results[0]) {
+            (Some(error), _) => Err(DownloadError::Cache(error)),
+            (None, Err(_)) => Err(DownloadError::NoIntactReplica(file.blob.name.clone())),
+            (None, Ok(())) => Ok(()),
+        }
+    });
+    Ok(weights?)
+}
+
 /// Downloads each of `files` to the path at the same index of `paths`, over shared connections.
 ///
 /// Each file appears as soon as it is complete, and advances `bar`. Returns a result per file.
@@ -190,6 +211,11 @@ pub enum DownloadError {
     /// No reachable node has an intact replica of this file.
     #[error("no live node has an intact replica of {0:?}: start the stopped nodes and try again")]
     NoIntactReplica(FileName),
+    /// The weights of a model cannot be stored in this user's cache.
+    #[error(
+        "dlc cannot keep a copy of the model ({0}): check the space in ~/.cache/dlc, and try again"
+    )]
+    Cache(#[from] std::io::Error),
     /// A version stayed unreadable although its replicas were looked up several times.
     #[error(
         "every replica of {name:?} version {} is corrupt or unreachable. Corrupt replicas are \

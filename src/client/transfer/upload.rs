@@ -7,19 +7,21 @@
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufRead as _, Read};
 use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::CHUNK_MAX;
-use dlc_protocol::client::{Refusal, Reply, UploadRequest};
+use dlc_protocol::client::{ConnectionRequest, Refusal, Reply, UploadRequest};
 use dlc_protocol::peer::{BlobHeader, TargetAck};
 use dlc_protocol::sdfs::LocatedVersion;
-use dlc_protocol::types::{BlobId, Digest, FileName, Time};
+use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Time};
 use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
 use dlc_transport::Dialer;
 use dlc_transport::push::{BlobSource, PushEvent, PushSink, StreamError, Targets, push};
@@ -41,6 +43,8 @@ pub enum Content {
     File(PathBuf, u64),
     /// Bytes in memory, and their digest.
     Bytes(Arc<Vec<u8>>, Digest),
+    /// The whole file of a model's weights, and its digest.
+    Weights(WeightsFile, Digest),
 }
 
 impl From<Vec<u8>> for Content {
@@ -74,6 +78,7 @@ impl Content {
         match self {
             Content::File(_, length) => *length,
             Content::Bytes(bytes, _) => bytes.len() as u64,
+            Content::Weights(file, _) => file.bytes(),
         }
     }
 
@@ -86,6 +91,7 @@ impl Content {
     fn read(&self, sink: &mut PushSink) -> Result<Digest, StreamError<UploadError>> {
         let (path, length) = match self {
             Content::Bytes(bytes, digest) => return Ok(sink(bytes).map(|()| *digest)?),
+            Content::Weights(file, digest) => return stream_weights(file, sink).map(|()| *digest),
             Content::File(path, length) => (path, *length),
         };
         let read_error =
@@ -117,6 +123,20 @@ impl Content {
         };
         let metadata = std::fs::metadata(path).ok()?;
         Some((metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
+    }
+}
+
+fn stream_weights(file: &WeightsFile, sink: &mut PushSink) -> Result<(), StreamError<UploadError>> {
+    let mut reader = file.reader();
+    loop {
+        let chunk = reader.fill_buf();
+        let chunk = chunk.map_err(|cause| StreamError::Source(UploadError::ReadWeights(cause)))?;
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        let count = chunk.len();
+        sink(chunk)?;
+        reader.consume(count);
     }
 }
 
@@ -167,6 +187,11 @@ pub fn put(
                 }
                 UploadOutput::Abort(blobs) => drop(client.request(UploadRequest::PutAbort(blobs))),
                 UploadOutput::Transfer(transfer) => {
+                    if let Some(digest) = lend(client, &transfer, &files) {
+                        let stored = TargetAck { index: 0, has_stored: true };
+                        upload.handle_transfer(now(), &transfer, &[stored], &[digest]);
+                        continue;
+                    }
                     let task = TransferTask {
                         transfer,
                         files: files.clone(),
@@ -206,6 +231,26 @@ pub fn put(
         }
         upload.handle_timeout(now());
     }
+}
+
+/// Has this process's own node use a weights file where it is, if that node is the only target of
+/// the `transfer`. Returns the digest of the file, or `None` if it must be uploaded.
+fn lend(client: &mut Client, transfer: &Transfer, files: &[(FileName, Content)]) -> Option<Digest> {
+    if !client.has_own_node {
+        return None;
+    }
+    let ([holder], [(id, index)]) = (&transfer.targets[..], &transfer.files[..]) else {
+        return None;
+    };
+    let (name, Content::Weights(file, digest)) = &files[*index] else { return None };
+    // Unlike the file's own path, this still leads to the file if it is evicted or has no name.
+    let process = std::fs::read_link("/proc/self").ok()?;
+    let path = format!("/proc/{}/fd/{}", process.display(), file.as_fd().as_raw_fd());
+    let blob = Blob { id: *id, name: name.clone(), bytes: file.bytes(), digest: *digest };
+    client
+        .request(ConnectionRequest::BorrowFile { blob, holder: holder.server_id(), path })
+        .ok()?;
+    Some(*digest)
 }
 
 /// Appends the last error of a receiving node to `refusal`, if the upload failed for lack of
@@ -307,7 +352,7 @@ impl BlobSource for TransferTask {
             let (name, content) = &self.files[self.transfer.files[position].1];
             let path = match content {
                 Content::File(path, _) => path.as_path(),
-                Content::Bytes(..) => name.as_str().as_ref(),
+                Content::Bytes(..) | Content::Weights(..) => name.as_str().as_ref(),
             };
             return Err(StreamError::Source(UploadError::Modified(path.into())));
         }
@@ -326,6 +371,9 @@ pub enum UploadError {
         /// The underlying error.
         cause: io::Error,
     },
+    /// The cached file of a model cannot be read.
+    #[error("cannot read the model's file in dlc's cache ({0}): run the command again")]
+    ReadWeights(io::Error),
     /// The file to upload is a directory.
     #[error("{0} is a directory: `put` uploads a single file; use `upload_data` for many")]
     IsDirectory(PathBuf),
@@ -355,6 +403,7 @@ impl OperationError for UploadError {
                 ErrorKind::InvalidInput
             }
             Self::Truncated(..) | Self::Modified(..) => ErrorKind::Conflict,
+            Self::ReadWeights(_) => ErrorKind::Internal,
             Self::TargetsFailed { .. } => ErrorKind::Unavailable,
         }
     }

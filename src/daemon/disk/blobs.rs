@@ -9,18 +9,22 @@
 //! name only after it is synced, so the names alone tell a starting node which blobs it holds.
 //! Opening a blob validates its trailer, and reading the whole content verifies the digest.
 //!
+//! A temporary node can also *borrow* a file that its command has in a cache. Such a replica has no
+//! trailer, and lasts only as long as the node's process, like the node's cluster.
+//!
 //! The store also reserves disk space for uploads and quarantines corrupt replicas. SDFS decides
 //! which blobs to keep, and repairs lost ones.
 
 mod listing;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use dlc_protocol::CHUNK_MAX;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Term};
 use dlc_util::links::{self, Opening};
 use parking_lot::Mutex;
@@ -62,6 +66,8 @@ pub struct BlobStore {
     /// Bytes reserved for uploads but not yet written.
     reserved: Mutex<u64>,
     bytes_written: AtomicU64,
+    /// The borrowed replicas, each with its open file.
+    borrowed: Mutex<BTreeMap<BlobId, (File, Blob)>>,
 }
 
 impl BlobStore {
@@ -78,6 +84,7 @@ impl BlobStore {
             log_reserve: AtomicU64::new(FREE_BYTES_MIN),
             reserved: Mutex::new(0),
             bytes_written: AtomicU64::new(0),
+            borrowed: Mutex::default(),
         };
         for folder in
             [&blobs.blobs_dir, &blobs.incoming_dir, &blobs.corrupt_dir, &blobs.unreadable_dir]
@@ -205,8 +212,36 @@ impl BlobStore {
 
     /// Opens `blob` without digest verification, for a receiver that verifies the digest itself.
     pub(crate) fn open_unchecked(&self, blob: BlobId) -> Result<BlobReader<'_>, DiskError> {
-        let (file, trailer) = self.open_file(&self.path(blob))?;
+        let path = self.path(blob);
+        let borrowed = self.borrowed.lock().get(&blob).map(|(file, trailer)| {
+            Ok((file.try_clone().map_err(io_error("open", &path))?, trailer.clone()))
+        });
+        let (file, trailer) = borrowed.unwrap_or_else(|| self.open_file(&path))?;
         Ok(BlobReader { blobs: self, file, remaining: trailer.bytes, hasher: None, trailer })
+    }
+
+    /// Verifies `blob` in constant memory, and returns its read-only file. The content begins at
+    /// the start of that file.
+    ///
+    /// # Errors
+    ///
+    /// As for [`BlobStore::read_expecting`].
+    pub(crate) fn open_expecting(&self, blob: BlobId, digest: Digest) -> Result<File, DiskError> {
+        let mut reader = self.open_checked(blob)?;
+        if reader.trailer.digest != digest {
+            return Err(DiskError::BlobNotFound(blob));
+        }
+        let mut buffer = vec![0; CHUNK_MAX.min(reader.remaining as usize)];
+        while reader.read(&mut buffer)? > 0 {}
+        Ok(reader.file)
+    }
+
+    /// Uses the file at `path` as the replica of `blob`. Like any replica, it is verified when it
+    /// is read.
+    pub(crate) fn borrow(&self, blob: Blob, path: &Path) -> Result<(), DiskError> {
+        let file = File::open(path).map_err(io_error("open", path))?;
+        self.borrowed.lock().insert(blob.id, (file, blob));
+        Ok(())
     }
 
     /// Reads and verifies the whole content of `blob`.
@@ -254,6 +289,7 @@ impl BlobStore {
     pub(crate) fn remove(&self, blobs: &[BlobId]) -> Result<(), DiskError> {
         let mut result = Ok(());
         for blob in blobs {
+            self.borrowed.lock().remove(blob);
             let path = self.path(*blob);
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -307,6 +343,12 @@ impl BlobStore {
     /// Moves a file into `directory`, so that a new replica can replace it. Returns the error to
     /// report.
     fn move_aside(&self, file: &Path, directory: &Path) -> DiskError {
+        // A borrowed file belongs to its lender, whose cache notices the damage at the next use.
+        if let Some(blob) = parse_blob_id(file)
+            && self.borrowed.lock().remove(&blob).is_some()
+        {
+            return DiskError::BlobNotFound(blob);
+        }
         let path = directory.join(file.file_name().unwrap_or_default());
         if let Err(error) = fs::rename(file, &path) {
             return io_error("move a damaged file to", &path)(error);
@@ -652,7 +694,9 @@ impl BlobReader<'_> {
         }
         let count = self.remaining.min(buffer.len() as u64) as usize;
         let path = self.blobs.path(self.trailer.id);
-        let read = self.file.read_exact(&mut buffer[..count]);
+        // The readers of a borrowed file share its position.
+        let read =
+            self.file.read_exact_at(&mut buffer[..count], self.trailer.bytes - self.remaining);
         read.map_err(|cause| match cause.kind() {
             io::ErrorKind::UnexpectedEof => self.blobs.quarantine(&path),
             _ => self.blobs.handle_read_error(&path, cause),

@@ -6,6 +6,7 @@
 //! to fetch. If a request names no node to fetch from, the blob is a model file that has lost all
 //! its replicas. This node's model directory (`--models`) may still have a copy.
 
+use std::io::BufRead as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,8 +77,16 @@ fn restore_model_file(
         return Ok(());
     };
     let mut writer = blobs.create(blob.id, &blob.name, blob.bytes)?;
-    writer.write(&content)?;
-    writer.finish()?;
+    let mut reader = content.reader();
+    // After a failure to read, the digest below differs.
+    while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
+        let count = chunk.len();
+        writer.write(chunk)?;
+        reader.consume(count);
+    }
+    if writer.finish()? != blob.digest {
+        return blobs.remove(&[blob.id]);
+    }
     log::info!("restored {}, which had no replica, from the model directory", blob.name);
     Ok(())
 }

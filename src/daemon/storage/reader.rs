@@ -1,12 +1,15 @@
-//! Reads whole files into memory, from a local or a remote replica, and verifies their digests.
+//! Reads whole files, from a local or a remote replica, and verifies their digests.
 //!
 //! The `Scrubber` gives access to this node's SDFS replicas, and reports damaged replicas.
 
+use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use dlc_model::onnx::FILE_BYTES_MAX;
+use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::Time;
+use dlc_protocol::types::{Blob, Time};
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, Puller};
 
@@ -25,6 +28,8 @@ pub(crate) enum ReadError {
     Local(DiskError),
     #[error("no replica could be read: {0}")]
     Remote(PullError),
+    #[error("its download cannot be stored ({0}): check the disk of the data directory")]
+    Download(#[from] io::Error),
 }
 
 pub(crate) struct ReplicaReader {
@@ -45,7 +50,36 @@ impl ReplicaReader {
         }
     }
 
-    /// Reads a file from the local replica, falling back to other nodes.
+    /// Opens a model's file without reading it into memory. That is the local replica, or else a
+    /// copy from another node, which is kept in `downloads`.
+    pub(crate) fn open(
+        &mut self,
+        file: &LocatedBlob,
+        downloads: &WeightsCache,
+    ) -> Result<WeightsFile, ReadError> {
+        let Blob { id, bytes, digest, .. } = file.blob;
+        if bytes > FILE_BYTES_MAX {
+            return Err(ReadError::TooLarge { bytes, bytes_max: FILE_BYTES_MAX });
+        }
+        let local_error = match self.scrubber.blobs.open_expecting(id, digest) {
+            Ok(replica) => return Ok(WeightsFile::new(replica, 0..bytes).with_digest(digest)),
+            Err(DiskError::BlobNotFound(_)) => ReadError::NoReplica,
+            Err(error) => ReadError::Local(self.scrubber.report_if_lost(id, error)),
+        };
+        let copy = downloads.obtain(digest, bytes, |copy| {
+            let mut pulled = self.puller.read(std::slice::from_ref(file), copy);
+            match (pulled.sink_error, pulled.results.remove(0)) {
+                (Some(error), _) => Err(error.into()),
+                (None, result) => result.map_err(ReadError::Remote),
+            }
+        });
+        match copy {
+            Err(ReadError::Remote(PullError::NoSource)) => Err(local_error),
+            copy => copy,
+        }
+    }
+
+    /// Reads a file into memory from the local replica, falling back to other nodes.
     pub(crate) fn read(
         &mut self,
         file: &LocatedBlob,

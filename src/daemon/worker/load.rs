@@ -5,24 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::io::Read as _;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_model::backend::{BackendError, BackendLoader};
+use dlc_model::backend::{BackendError, BackendLoader, WeightsError};
 use dlc_model::manifest::Manifest;
-use dlc_model::onnx;
+use dlc_model::weights::WeightsCache;
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
 use dlc_protocol::model::precision::Precision;
 use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::Time;
 use parking_lot::Mutex;
 
-use super::download_cache::DownloadCache;
 use crate::clock::Clock;
-use crate::storage::reader::{ReadError, ReplicaReader};
+use crate::storage::reader::ReplicaReader;
 use dlc_util::priority::Priority;
 
 pub(crate) enum LoadCommand {
@@ -84,8 +83,10 @@ impl ModelCache {
 pub(crate) struct LoadThread {
     pub(crate) clock: Clock,
     pub(crate) reader: ReplicaReader,
-    /// The disk cache of model files. Only `--worker` nodes need it, since they hold no replicas.
-    pub(crate) downloads: Option<DownloadCache>,
+    /// The model files of which this node has no replica.
+    pub(crate) downloads: WeightsCache,
+    /// Whether the node serves a single command.
+    pub(crate) is_temporary: bool,
     pub(crate) loader: Box<dyn BackendLoader>,
     pub(crate) models: ModelCache,
     pub(crate) results: Sender<NodeEvent>,
@@ -114,7 +115,7 @@ impl LoadThread {
         let model = files.key.clone();
         // With half precision, the model may be loaded in two arithmetics.
         let copies = if model.precision == Precision::Half { 2 } else { 1 };
-        let bytes = copies * files.weights.blob.bytes;
+        let bytes = copies * files.weights_bytes();
         let unloaded = self.models.evict_lru(needed, || self.loader.has_room_for(bytes));
         if !unloaded.is_empty() {
             // Fails only during shutdown.
@@ -125,35 +126,34 @@ impl LoadThread {
             self.models.insert(model.clone(), self.clock.now(), loaded);
             device
         });
+        let result = result.map_err(|failure| match failure {
+            // No operator will bring a replica back, so the command must fail instead of waiting.
+            LoadFailure::Unavailable(reason) if self.is_temporary => LoadFailure::Refused(reason),
+            failure => failure,
+        });
         NodeEvent::ModelLoaded { model, result }
-    }
-
-    fn read(&mut self, file: &LocatedBlob) -> Result<Vec<u8>, ReadError> {
-        let Some(downloads) = &self.downloads else {
-            return self.reader.read(file, onnx::FILE_BYTES_MAX);
-        };
-        if let Some(content) = downloads.get(file.blob.digest) {
-            return Ok(content);
-        }
-        let content = self.reader.read(file, onnx::FILE_BYTES_MAX)?;
-        let free_bytes = self.reader.scrubber.blobs.free_bytes().unwrap_or(0);
-        downloads.insert(file.blob.digest, &content, free_bytes);
-        Ok(content)
     }
 
     fn read_and_load(&mut self, files: &ModelFiles) -> Result<LoadedModel, LoadFailure> {
         let unavailable = |error: &dyn Display| LoadFailure::Unavailable(error.to_string());
-        let mut read = |file| self.read(file).map_err(|error| unavailable(&error));
-        let manifest = read(&files.manifest)?;
-        let weights = read(&files.weights)?;
+        let mut open =
+            |file| self.reader.open(file, &self.downloads).map_err(|error| unavailable(&error));
+        let mut manifest = Vec::new();
+        let read = open(&files.manifest)?.reader().read_to_end(&mut manifest);
+        read.map_err(|error| unavailable(&error))?;
+        let weights = files.all_weights().map(open).collect::<Result<Vec<_>, _>>()?;
         let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
             .map_err(|error| unavailable(&error))?;
         LoadedModel::load(&mut *self.loader, manifest, &weights, files.key.precision).map_err(
             |error| {
                 let reason = format!("model {}: {error}", files.key.name);
-                // The model is not at fault if another process has killed its subprocess.
+                // The model is not at fault if another process has killed its subprocess, or if the
+                // disk has failed.
                 match error {
-                    BackendError::KilledInWarmUp => LoadFailure::Unavailable(reason),
+                    BackendError::KilledInWarmUp
+                    | BackendError::Weights(WeightsError::Unreadable(_)) => {
+                        LoadFailure::Unavailable(reason)
+                    }
                     _ => LoadFailure::Refused(reason),
                 }
             },

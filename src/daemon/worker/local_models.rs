@@ -10,8 +10,9 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use dlc_model::manifest::{Manifest, ManifestError};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::CHUNK_MAX;
-use dlc_protocol::client::{LocalModel, Refusal, Reply};
+use dlc_protocol::client::{LocalModel, LocalWeights, Refusal, Reply};
 use dlc_protocol::types::{Blob, Digest, ModelFile, ModelName};
 use dlc_util::fetch::{self, Component, Fetch};
 
@@ -42,18 +43,17 @@ impl LocalModels {
     }
 
     /// Returns the content of `blob`, if a local manifest or weights file has the same digest.
-    pub(crate) fn find(&self, blob: &Blob) -> Option<Vec<u8>> {
-        let matches = |content: &Vec<u8>| Digest::of(content) == blob.digest;
+    pub(crate) fn find(&self, blob: &Blob) -> Option<WeightsFile> {
         list_models(&self.0).ok()?.into_iter().find_map(|model| {
             let manifest = Manifest::read(&self.0.join(model.name.file("toml"))).ok()?;
             // SDFS holds the reserialized manifest, whose bytes may differ from the local file.
             let published = manifest.to_bytes();
-            if matches(&published) {
-                return Some(published);
+            if Digest::of(&published) == blob.digest {
+                return WeightsFile::from_bytes(&published).ok();
             }
-            let weights = self.0.join(&manifest.weights);
-            std::fs::metadata(&weights).ok().filter(|metadata| metadata.len() == blob.bytes)?;
-            std::fs::read(weights).ok().filter(matches)
+            let weights = WeightsFile::open(&self.0.join(&manifest.weights)).ok()?;
+            (weights.bytes() == blob.bytes && weights.digest().ok()? == blob.digest)
+                .then_some(weights)
         })
     }
 
@@ -69,8 +69,8 @@ impl LocalModels {
         Ok(self.0.clone())
     }
 
-    /// Reads one chunk of `file`, starting at `offset`. The reply is empty at the end of the file.
-    pub(crate) fn read(&self, file: &ModelFile, offset: u64) -> Reply {
+    /// Returns the path, the size and the digest of the weights `file`.
+    pub(crate) fn describe(&self, file: &ModelFile) -> Reply {
         // These weights need libtorch. Download it now, because the client cannot show progress
         // later, while the model warms up.
         if file.extension() == "safetensors"
@@ -83,15 +83,26 @@ impl LocalModels {
             Ok(directory) => directory.join(file),
             Err(reply) => return *reply,
         };
-        match read_chunk(&path, offset) {
-            Ok(bytes) => Reply::Bytes(bytes),
-            Err(error) => {
-                let path = path.display();
-                let reason = format!("cannot read {path}: {error}: check the file and try again");
-                Reply::Refused(Refusal::Failed(reason))
-            }
-        }
+        let described = WeightsFile::open(&path).and_then(|weights| {
+            let path = std::path::absolute(&path)?.to_string_lossy().into();
+            Ok(LocalWeights { path, bytes: weights.bytes(), digest: weights.digest()? })
+        });
+        described.map_or_else(|error| refuse(&path, &error), Reply::LocalWeights)
     }
+
+    /// Reads one chunk of `file`, starting at `offset`. The reply is empty at the end of the file.
+    pub(crate) fn read(&self, file: &ModelFile, offset: u64) -> Reply {
+        let path = match self.directory_of(file.as_ref()) {
+            Ok(directory) => directory.join(file),
+            Err(reply) => return *reply,
+        };
+        read_chunk(&path, offset).map_or_else(|error| refuse(&path, &error), Reply::Bytes)
+    }
+}
+
+fn refuse(path: &Path, error: &io::Error) -> Reply {
+    let reason = format!("cannot read {}: {error}: check the file and try again", path.display());
+    Reply::Refused(Refusal::Failed(reason))
 }
 
 fn read_chunk(path: &Path, offset: u64) -> io::Result<Vec<u8>> {
@@ -203,7 +214,9 @@ labels = ["a", "b"]
                 bytes: content.len() as u64,
                 digest,
             };
-            LocalModels(dir.path().into()).find(&blob).is_some_and(|found| found == content)
+            LocalModels(dir.path().into())
+                .find(&blob)
+                .is_some_and(|found| found.map().unwrap()[..] == *content)
         };
         let manifest = Manifest::parse(VALID.as_bytes(), "net.toml").expect("valid");
         assert!(is_found(&manifest.to_bytes()));

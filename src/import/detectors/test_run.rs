@@ -8,12 +8,14 @@ use std::error::Error;
 use dlc_inference::RawRunner;
 use dlc_model::onnx;
 use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_util::terminal::detail;
 use serde::Deserialize;
 
 use super::evidence::{Evidence, ObservedOutput};
 use super::{queries, yolo};
+use crate::copies;
 use crate::exporters::is_ultralytics_detr;
 
 /// The side of the test image, in pixels, if neither the graph nor its files give a size.
@@ -32,7 +34,7 @@ struct Signature {
 /// Adds the shapes and the values of the outputs for a test image to `evidence`, if they can help
 /// to recognize a detector. The calling program must start with
 /// [`dlc_inference::run_if_sandboxed`].
-pub(crate) fn observe(evidence: &mut Evidence, file: &[u8]) {
+pub(crate) fn observe(evidence: &mut Evidence, file: &WeightsFile) {
     if !is_needed(evidence) {
         return;
     }
@@ -89,7 +91,11 @@ fn input_shape(Evidence { graph, metadata, .. }: &Evidence) -> [u64; 4] {
     shape
 }
 
-fn run(evidence: &Evidence, file: &[u8], shape: [u64; 4]) -> Result<NamedTensors, Box<dyn Error>> {
+fn run(
+    evidence: &Evidence,
+    file: &WeightsFile,
+    shape: [u64; 4],
+) -> Result<NamedTensors, Box<dyn Error>> {
     let length = shape.into_iter().fold(1, u64::saturating_mul);
     if length > INPUT_VALUES_MAX {
         return Err(format!("its input {shape:?} is too large").into());
@@ -99,8 +105,11 @@ fn run(evidence: &Evidence, file: &[u8], shape: [u64; 4]) -> Result<NamedTensors
     let ramp = (0..length).map(|index| (index % width) as f32 / width as f32);
     let image = Tensor::new(shape.map(|size| size as usize).into(), ramp.collect());
 
-    let adapted = onnx::adapt(file, evidence.graph)?;
-    let (runner, signature) = RawRunner::start(adapted.as_deref().unwrap_or(file))?;
+    let content = file.map()?;
+    let adapted = onnx::adapt(&content, evidence.graph)?;
+    let adapted = copies::of_adapted(&copies::weights_cache(), file, adapted)?;
+    drop(content);
+    let (runner, signature) = RawRunner::start(&adapted)?;
     let Signature { outputs } = json::parse(&signature, JsonKind::Message)?;
     Ok(runner.run_on_tensor(image, &Vec::from_iter(outputs.iter().map(String::as_str)))?)
 }

@@ -10,15 +10,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::types::Digest;
 use dlc_util::file_lock::FileLock;
 use dlc_util::signals::Interruptible;
 use dlc_util::{atomic_file, cache, progress};
 
 use super::error::ExportError;
+use crate::copies::EXPORTS;
 
-/// The directory in dlc's cache that has one subdirectory per kind of entry.
-const ROOT: &str = "export";
 /// The name of the file that marks a cached directory as complete, and lists its files' sizes.
 const INVENTORY: &str = ".complete";
 /// The name of the file that holds one digest over all top-level files of a cached directory.
@@ -30,7 +30,7 @@ const NAME_CHARS_MAX: usize = 40;
 
 /// Returns the path of a plain file in the cache, and creates its directory.
 pub(super) fn file(kind: &str, name: &str) -> Result<PathBuf, ExportError> {
-    let directory = cache::private_directory(ROOT)?.join(kind);
+    let directory = cache::private_directory(EXPORTS)?.join(kind);
     fs::create_dir_all(&directory).map_err(ExportError::io(&directory))?;
     Ok(directory.join(name))
 }
@@ -83,7 +83,7 @@ impl Entry {
     fn hash(&self, files: &[(String, u64)]) -> io::Result<String> {
         let mut hasher = blake3::Hasher::new();
         for (name, _) in files {
-            hasher.update_reader(File::open(self.0.join(name))?)?;
+            io::copy(&mut WeightsFile::open(&self.0.join(name))?.reader(), &mut hasher)?;
         }
         Ok(hasher.finalize().to_string())
     }

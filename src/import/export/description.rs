@@ -10,12 +10,14 @@ use std::path::Path;
 use dlc_model::manifest::{Activation, InputSpec, Manifest, Output, Role, TextEncoder};
 use dlc_model::onnx::{self, Ending, GraphInfo, GraphOutput, InputForm};
 use dlc_model::vector::is_distribution;
+use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::model::OutputKind;
 use serde::Deserialize;
 
 use super::compare::Prediction;
 use super::error::{ExportError, invalid};
+use crate::copies;
 use crate::detectors::{self, DetectorSettings, Evidence};
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::exporters::ExportMetadata;
@@ -177,15 +179,18 @@ impl Description {
     }
 
     /// Builds the manifest of an exported ONNX `file`, and rewrites the file to take the input
-    /// format that nodes use. `revision` is the checkpoint's commit or digest.
+    /// format that nodes use, as a copy in `cache`. `revision` is the checkpoint's commit or
+    /// digest.
     pub(super) fn prepare(
         &self,
-        file: Vec<u8>,
+        file: &WeightsFile,
+        cache: &WeightsCache,
         observed: &ObservedOutputs,
         path: &Path,
         revision: &str,
     ) -> Result<PreparedModel, ExportError> {
-        let mut graph = onnx::describe(&file)?;
+        let content = file.map().map_err(ExportError::io(path))?;
+        let mut graph = onnx::describe(&content)?;
         let mut manifest = self.to_manifest(&mut graph, observed)?;
         let revision = revision.into();
         manifest.text_encoder =
@@ -194,7 +199,8 @@ impl Description {
         // `config.json`.
         let source = if self.samples.is_empty() { "config.json" } else { DESCRIPTION_FILE };
         manifest.validate(source).map_err(PrepareError::from)?;
-        let file = onnx::adapt(&file, &graph)?.unwrap_or(file);
+        let file = copies::of_adapted(cache, file, onnx::adapt(&content, &graph)?);
+        let file = file.map_err(ExportError::io(path))?;
         let method = if self.is_derived { "" } else { " (measured)" };
         let note = format!("{}{method}. Its default task is {}", self.summary, manifest.task);
         Ok(PreparedModel {

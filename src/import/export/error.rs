@@ -218,6 +218,13 @@ pub enum ExportError {
     },
 }
 
+/// An error without a path comes from dlc's own copy of the model.
+impl From<io::Error> for ExportError {
+    fn from(cause: io::Error) -> ExportError {
+        PrepareError::Read(cause.into()).into()
+    }
+}
+
 impl From<OnnxError> for ExportError {
     fn from(error: OnnxError) -> ExportError {
         PrepareError::from(error).into()

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use dlc_model::onnx::{self, FILE_BYTES_MAX};
+use dlc_model::weights::WeightsFile;
 use dlc_util::units::format_bytes;
 use dlc_util::{dirs, progress};
 use tempfile::TempDir;
@@ -91,7 +92,8 @@ fn download(repository: Repository, directory: &Path) -> Result<(), ExportError>
         }
     }
 
-    let graph = fs::read(&path).map_err(ExportError::io(&path))?;
+    let graph =
+        WeightsFile::open(&path).and_then(|file| file.map()).map_err(ExportError::io(&path))?;
     let mut bytes = graph.len() as u64;
     for weights in list_weights_files(&graph) {
         let target = directory.join(&weights);
@@ -122,7 +124,7 @@ fn list_weights_files(graph: &[u8]) -> BTreeSet<String> {
         {
             names.insert(name.into());
         }
-        Ok(Vec::new())
+        Ok(0)
     });
     names
 }

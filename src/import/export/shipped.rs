@@ -18,9 +18,11 @@ mod tests;
 mod text_tower;
 
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_protocol::model::{HubCommit, OutputKind};
 use dlc_protocol::types::Digest;
 use dlc_util::terminal::detail;
@@ -231,11 +233,18 @@ impl ShippedCheckpoint {
         &self.graph.description
     }
 
-    /// Returns the image model with the checkpoint's weights. `revision` is the checkpoint's commit
-    /// or digest.
-    pub(super) fn bind(&self, path: &Path, revision: &str) -> Result<PreparedModel, ExportError> {
-        let file = tensors::bind(&self.graph.onnx, &self.tensors)?;
-        self.graph.description.prepare(file, &ObservedOutputs::new(), path, revision)
+    /// Writes the image model with the checkpoint's weights to `path`, and prepares it. `revision`
+    /// is the checkpoint's commit or digest.
+    pub(super) fn bind(
+        &self,
+        path: &Path,
+        cache: &WeightsCache,
+        revision: &str,
+    ) -> Result<PreparedModel, ExportError> {
+        let mut out = File::create_new(path).map_err(ExportError::io(path))?;
+        tensors::bind(&self.graph.onnx, &self.tensors, &mut out)?;
+        let file = WeightsFile::open(path).map_err(ExportError::io(path))?;
+        self.graph.description.prepare(&file, cache, &ObservedOutputs::new(), path, revision)
     }
 
     /// Embeds `texts` with the text tower. Returns `None` if only Python can do that.

@@ -27,6 +27,7 @@ use dlc_model::manifest::{Manifest, Role};
 use dlc_model::postprocess::classification::{self, USUAL_TOP};
 use dlc_model::postprocess::{OutputRequest, StopSignal, detection, embedding, maps};
 use dlc_model::tensor::{InputTensor, NamedTensors};
+use dlc_model::weights::WeightsFile;
 use dlc_predictor::decoder::Isolation;
 use dlc_predictor::{Predictor, RowSpec};
 use dlc_protocol::model::OutputKind;
@@ -226,7 +227,7 @@ fn no_result(error: impl ToString) -> Mismatch {
 /// Python's `samples`. The calling program must start with [`dlc_inference::run_if_sandboxed`].
 pub(super) fn verify(
     manifest: &Manifest,
-    file: &[u8],
+    file: &WeightsFile,
     samples: &[Sample],
     directory: &ModelDirectory,
 ) -> Result<Agreement, ExportError> {
@@ -242,7 +243,12 @@ pub(super) fn verify(
         views.push(view.map_err(|mismatch| original.error(mismatch))?);
     }
     let mut loader = ModelLoader::new(Device::Cpu, Path::new(""))?;
-    let predictor = Predictor::load(&mut loader, manifest.clone(), file, Precision::Full)?;
+    let predictor = Predictor::load(
+        &mut loader,
+        manifest.clone(),
+        std::slice::from_ref(file),
+        Precision::Full,
+    )?;
     let mut verifier = Verifier { predictor, manifest, originals, agreement };
     verifier.check_outputs(&views)?;
     verifier.check_rows()?;

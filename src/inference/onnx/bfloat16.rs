@@ -12,6 +12,7 @@ use std::time::Duration;
 use dlc_model::backend::{BackendError, Runtime};
 use dlc_model::onnx;
 use dlc_model::tensor::NamedTensors;
+use dlc_model::weights::MappedWeights;
 use dlc_sandbox::{SandboxError, TimeLimit, limit_memory, process_cpu_time};
 use dlc_util::memory::process_memory;
 use ort::session::Session;
@@ -21,7 +22,10 @@ use super::session::{
     Arena, Delegate, SessionOptions, count_operators, evaluate, start_session, to_input,
 };
 use super::signature::Signature;
-use super::{STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory, warm_up_time};
+use super::{
+    STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory, warm_up_time,
+    while_releasing,
+};
 use crate::runner::{Images, Model, Readiness, RunnerOptions};
 use crate::test_size::growth;
 
@@ -76,7 +80,7 @@ impl Bfloat16Model {
     ///
     /// Fails if OpenVINO rejects the graph, or would leave all its operators in float32.
     pub(crate) fn load(
-        file: &[u8],
+        file: &MappedWeights,
         options: &RunnerOptions,
     ) -> Result<Bfloat16Model, BackendError> {
         let RunnerOptions { input, normalization, .. } = options;
@@ -85,12 +89,12 @@ impl Bfloat16Model {
         onnx::check_self_contained(file)?;
         let graph = onnx::describe(file)?;
         check_errors_are_reported(options)?;
-        let mut session = compile(file, options)?;
+        let mut session = while_releasing(file, || compile(file, options))?;
 
         let bytes_before = process_memory("RssAnon:");
         let started = process_cpu_time();
         let signature = Signature::discover(&session, input, normalization, &graph)?;
-        let image_time = (process_cpu_time() - started) / signature.warm_up_images as u32;
+        let image_time = (process_cpu_time() - started) / signature.batching.warm_up_images as u32;
         let warm_up_bytes = process_memory("RssAnon:").saturating_sub(bytes_before);
         // The limits must allow for the largest input.
         let image_time = image_time.mul_f64(growth(input));
@@ -98,14 +102,15 @@ impl Bfloat16Model {
         let stream_bytes =
             if input.has_variable_size() { VARIABLE_STREAM_BYTES } else { STREAM_BYTES };
         let limit_batches = |images: usize| {
-            let batch_bytes = warm_up_bytes * images.div_ceil(signature.warm_up_images) as u64;
+            let batch_bytes =
+                warm_up_bytes * images.div_ceil(signature.batching.warm_up_images) as u64;
             limit_growth((MEMORY_FACTOR * batch_bytes + stream_bytes) * streams as u64);
         };
-        limit_batches(signature.warm_up_images);
+        limit_batches(signature.batching.warm_up_images);
         let batch_size = choose_batch_size(&session, &signature, options);
         if batch_size.is_none() {
             drop(session);
-            session = compile(file, options)?;
+            session = while_releasing(file, || compile(file, options))?;
         }
         let batch_size = batch_size.unwrap_or(1);
         limit_batches(batch_size);
@@ -165,7 +170,7 @@ fn choose_batch_size(
     signature: &Signature,
     options: &RunnerOptions,
 ) -> Option<usize> {
-    if signature.fixed_batch.is_none() && signature.warm_up_images == 1 {
+    if signature.fixed_batch.is_none() && signature.batching.warm_up_images == 1 {
         return None;
     }
     let required = signature.required_batch_size();

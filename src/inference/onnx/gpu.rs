@@ -10,13 +10,14 @@ use dlc_model::backend::{BackendError, GpuError};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
 use dlc_model::tensor::NamedTensors;
+use dlc_model::weights::MappedWeights;
 use dlc_sandbox::{TimeLimit, limit_resident_memory};
 use ort::session::Session;
 use parking_lot::Mutex;
 
 use super::session::{Arena, Delegate, SessionOptions, count_operators, start_detached};
 use super::signature::{Batch, Signature};
-use super::{first_session_bytes, release_freed_memory, warm_up_time};
+use super::{first_session_bytes, release_freed_memory, warm_up_time, while_releasing};
 use crate::runner::{Images, Model, Operators, ROUND_IMAGES_MAX, Readiness, RunnerOptions};
 
 /// The batch duration at which the warm-up stops doubling the batch size. It dwarfs the cost of
@@ -46,7 +47,10 @@ impl GpuModel {
     /// # Errors
     ///
     /// Fails if the file is invalid, or if the GPU cannot run any part of it.
-    pub(crate) fn load(file: &[u8], options: &RunnerOptions) -> Result<GpuModel, BackendError> {
+    pub(crate) fn load(
+        file: &MappedWeights,
+        options: &RunnerOptions,
+    ) -> Result<GpuModel, BackendError> {
         let RunnerOptions { ref input, ref normalization, threads, gpu, .. } = *options;
         limit_resident_memory(first_session_bytes(file))?;
         let _limit = TimeLimit::of_wall_clock(TIME_SLACK + warm_up_time(file, input))?;
@@ -61,7 +65,7 @@ impl GpuModel {
             delegate: gpu.map(Delegate::Gpu),
             ..SessionOptions::new(threads, input)
         };
-        let session = start_detached(&detached, file, options)?;
+        let session = while_releasing(file, || start_detached(&detached, file, options))?;
         release_freed_memory();
         let mut model = GpuModel {
             operators: count_operators(&session, GpuError::NoOperators.into())?,

@@ -3,6 +3,7 @@
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::onnx;
 use dlc_model::tensor::{Elements, NamedTensors, Tensor};
+use dlc_model::weights::MappedWeights;
 use dlc_sandbox::{SandboxError, TimeLimit, limit_memory};
 use half::f16;
 use ort::session::Session;
@@ -10,7 +11,7 @@ use ort::value::{DynValue, Outlet, TensorElementType as Type};
 use serde_json::{Value, json};
 
 use super::session::{Arena, SessionOptions, evaluate, start_session, to_input};
-use super::{STACK_BYTES, TEST_MODEL, first_session_bytes, time_limit};
+use super::{STACK_BYTES, TEST_MODEL, first_session_bytes, time_limit, while_releasing};
 use crate::runner::tensors;
 
 /// Size limit of the outputs of one pass, in bytes. The caller holds them in memory.
@@ -25,14 +26,15 @@ pub(crate) struct RawModel {
 
 impl RawModel {
     /// Limits the memory of this whole process, and loads `file`.
-    pub(crate) fn load(file: &[u8], threads: usize) -> Result<RawModel, BackendError> {
+    pub(crate) fn load(file: &MappedWeights, threads: usize) -> Result<RawModel, BackendError> {
         let options = SessionOptions { threads, has_variable_size: true, delegate: None };
         // The first session initializes the runtime, which takes many seconds under emulation.
         start_session(TEST_MODEL, SessionOptions { threads: 1, ..options })?;
         limit_memory(first_session_bytes(file).map(|bytes| bytes + STACK_BYTES * threads as u64));
         let _limit = TimeLimit::of_thread(time_limit(file.len(), 0))?;
         onnx::check_self_contained(file)?;
-        Ok(RawModel { session: start_session(file, options)?, file_bytes: file.len() })
+        let session = while_releasing(file, || start_session(file, options))?;
+        Ok(RawModel { session, file_bytes: file.len() })
     }
 
     /// Returns a JSON object with the name, type and shape of each input, and the names of the

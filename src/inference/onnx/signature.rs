@@ -1,6 +1,5 @@
 //! How a graph takes a batch of images, and how its outputs are split by image.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use dlc_image::{InputImage, InputTensor, Normalization};
@@ -14,6 +13,7 @@ use ort::value::DynValue;
 
 use super::session::{Arena, check_input, evaluate, takes_levels, to_input};
 use crate::agreement::test_image;
+use crate::findings::Batching;
 use crate::test_size::test_size;
 
 /// The maximum number of input values in a batch, which take 4 GiB. It guards against a graph that
@@ -30,13 +30,7 @@ pub(super) struct Signature {
     takes_mask: bool,
     /// The only batch size that the graph accepts, if there is one.
     pub(super) fixed_batch: Option<usize>,
-    /// Whether the model may compute different images in one batch.
-    takes_batches: bool,
-    /// The number of images in the warm-up.
-    pub(super) warm_up_images: usize,
-    /// For each output, whether its first dimension is the batch. If not, each image must run
-    /// alone.
-    is_batched: BTreeMap<String, bool>,
+    pub(super) batching: Batching,
 }
 
 /// The inputs of one pass.
@@ -49,6 +43,23 @@ pub(super) struct Batch {
 }
 
 impl Signature {
+    /// Returns the signature of the graph of `session`, whose `batching` is known.
+    pub(super) fn new(
+        session: &Session,
+        input: &InputSpec,
+        normalization: &Normalization,
+        batching: Batching,
+    ) -> Result<Signature, BackendError> {
+        Ok(Signature {
+            channels: input.channels as usize,
+            normalization: normalization.clone(),
+            takes_levels: takes_levels(session.inputs()),
+            takes_mask: session.inputs().len() > 1,
+            fixed_batch: check_input(session.inputs(), input)?,
+            batching,
+        })
+    }
+
     /// Finds a graph's signature by running `session` on noise images of the [`test_size`], which
     /// also warms it up. A graph with a dynamic batch size gets two images if it can take them.
     pub(super) fn discover(
@@ -57,17 +68,8 @@ impl Signature {
         normalization: &Normalization,
         graph: &GraphInfo,
     ) -> Result<Signature, BackendError> {
-        let fixed_batch = check_input(session.inputs(), input)?;
-        let mut signature = Signature {
-            channels: input.channels as usize,
-            normalization: normalization.clone(),
-            takes_levels: takes_levels(session.inputs()),
-            takes_mask: session.inputs().len() > 1,
-            fixed_batch,
-            takes_batches: false,
-            warm_up_images: 0,
-            is_batched: BTreeMap::new(),
-        };
+        let mut signature = Signature::new(session, input, normalization, Batching::default())?;
+        let fixed_batch = signature.fixed_batch;
         let exists = |name: &&str| session.outputs().iter().any(|outlet| outlet.name() == *name);
         let names = graph.outputs.iter().map(|output| output.name.as_str());
         let names: Vec<&str> = names.filter(exists).collect();
@@ -82,9 +84,11 @@ impl Signature {
             None if may_share => run(2).or_else(|_| run(1))?,
             _ => run(fixed_batch.unwrap_or(1))?,
         };
-        signature.takes_batches = may_share && images > 1;
-        signature.warm_up_images = images;
-        signature.is_batched = names.into_iter().map(String::from).zip(is_batched).collect();
+        signature.batching = Batching {
+            takes_batches: may_share && images > 1,
+            warm_up_images: images,
+            is_batched: names.into_iter().map(String::from).zip(is_batched).collect(),
+        };
         Ok(signature)
     }
 
@@ -104,8 +108,8 @@ impl Signature {
 
     /// Returns the batch size that each pass must have, or `None` if any size works.
     pub(super) fn required_batch_size(&self) -> Option<usize> {
-        let takes_batches =
-            self.takes_batches && self.is_batched.values().any(|is_batched| *is_batched);
+        let takes_batches = self.batching.takes_batches
+            && self.batching.is_batched.values().any(|is_batched| *is_batched);
         if takes_batches { self.fixed_batch } else { Some(1) }
     }
 
@@ -127,7 +131,8 @@ impl Signature {
     /// Returns the names of the outputs whose first dimension is the batch, or of all outputs if
     /// `images` is 1.
     pub(super) fn batched_outputs(&self, images: usize) -> Vec<&str> {
-        let outputs = self.is_batched.iter().filter(|(_, is_batched)| **is_batched || images == 1);
+        let outputs =
+            self.batching.is_batched.iter().filter(|(_, is_batched)| **is_batched || images == 1);
         outputs.map(|(name, _)| name.as_str()).collect()
     }
 
@@ -139,8 +144,8 @@ impl Signature {
     pub(super) fn can_split(&self, names: &[&str]) -> Result<bool, BackendError> {
         let mut can_split = true;
         for name in names {
-            let Some(is_batched) = self.is_batched.get(*name) else {
-                let known = self.is_batched.keys().cloned().collect();
+            let Some(is_batched) = self.batching.is_batched.get(*name) else {
+                let known = self.batching.is_batched.keys().cloned().collect();
                 return Err(BackendError::UnknownOutput { name: name.to_string(), known });
             };
             can_split &= *is_batched;

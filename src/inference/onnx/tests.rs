@@ -1,5 +1,7 @@
 //! Tests of the ONNX Runtime backend, on small handwritten graphs and against Python.
 
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use dlc_image::Normalization;
@@ -8,11 +10,13 @@ use dlc_model::manifest::Fit;
 use dlc_model::onnx;
 use dlc_model::tensor::{Elements, InputTensor, Tensor};
 use dlc_model::vector::top_k;
+use dlc_model::weights::WeightsFile;
 use dlc_util::memory::process_memory;
-use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
+use test_support::onnx::{columns, external, file, floats, graph, integer, integers, node, value};
 
+use super::cpu_session::{CpuSession, Threading};
 use super::*;
-use crate::runner::{Images, Model as _};
+use crate::runner::{Images, Load, Model as _};
 
 fn input(channels: u32, side: u32) -> InputSpec {
     let height = side;
@@ -27,10 +31,15 @@ fn any_normalization(input: &InputSpec) -> Normalization {
 }
 
 fn load(input: InputSpec, file: &[u8]) -> Result<CpuModel, BackendError> {
+    load_file(input, WeightsFile::from_bytes(file).expect("created"))
+}
+
+fn load_file(input: InputSpec, weights: WeightsFile) -> Result<CpuModel, BackendError> {
     let normalization = any_normalization(&input);
-    let mut model = CpuModel::start(file, input, &normalization)?;
+    weights.digest().expect("readable");
+    let mut model = CpuModel::start(Load { weights, measurements: None }, input, &normalization)?;
     model.check_batching();
-    model.add_session(file)?;
+    model.switch_to(Threading::PerImage)?;
     Ok(model)
 }
 
@@ -113,7 +122,7 @@ fn only_a_model_that_mixes_its_images_gets_one_at_a_time() {
             assert!(values.all(|value| value == 0.0), "{operator} with a batch of {batch_size}");
         }
         if batch_size > 0 {
-            assert_eq!(subtract("ReduceMean", &[2, 3]).batch_size, 4);
+            assert_eq!(subtract("ReduceMean", &[2, 3]).measured.batch_size, 4);
         }
     }
 }
@@ -132,6 +141,10 @@ fn the_memory_of_a_panorama_is_freed_after_its_run() {
     let file = file(graph(&nodes, &[], &inputs, &[value("y", 1, &[-1, 1, 1, 1])]));
     let input = InputSpec { fit: Fit::Variable, width: WIDTH, ..input(1, 4) };
     let model = load(input.clone(), &file).expect("valid");
+    // An arena never frees its first block, which in a real model holds an early, small tensor.
+    let small = [InputTensor { height: 4, width: 4, values: vec![1.0; 16] }.into()];
+    let images = Images { list: &small, normalization: &any_normalization(&input) };
+    model.run(images, &["y"]).expect("runs");
     let values = vec![1.0; input.len()];
     let list = [InputTensor { height: 4, width: WIDTH, values }.into()];
     let images = Images { list: &list, normalization: &any_normalization(&input) };
@@ -220,6 +233,87 @@ fn any_output_is_returned_by_its_name() {
     assert!(error.contains("\"missing\": use one of half, map, sizes, unbatched"), "{error}");
 }
 
+/// A model that adds 20,000 weights of 1 to each pixel. They are not packed, and they are too many
+/// to stay in the graph.
+fn offsets() -> Vec<u8> {
+    let weights = floats("w", &[20_000], &[1.0; 20_000]);
+    let nodes = [node("Add", &["x", "w"], &["y"], &[])];
+    let outputs = [value("y", 1, &[-1, 1, 1, 20_000])];
+    file(graph(&nodes, &[weights], &[value("x", 1, &[-1, 1, 1, 1])], &outputs))
+}
+
+#[test]
+#[ignore = "needs downloads"]
+fn damage_to_the_file_of_a_loaded_model_changes_no_result() {
+    let content = offsets();
+    let replica = tempfile::NamedTempFile::new().expect("created");
+    std::fs::write(&replica, &content).expect("written");
+    let weights = WeightsFile::open(replica.path()).expect("opened");
+    let model = load_file(input(1, 1), weights).expect("valid");
+    replica.as_file().write_all_at(&[0; 8], content.len() as u64 / 2).expect("written");
+
+    let sums = run(&model, &[1.0], "y").expect("runs").remove(0).into_floats();
+    assert!(sums.iter().all(|sum| *sum == 2.0));
+    // A new session would have the damaged weights.
+    let error = model.switch_to(Threading::IntraOp).expect_err("refused");
+    assert!(error.to_string().contains("have digest"), "{error}");
+    assert_eq!(run(&model, &[1.0], "y"), Err(error));
+}
+
+#[test]
+#[ignore = "needs downloads"]
+fn a_measured_model_loads_without_a_pass() {
+    let measurements = load(input(1, 1), &offsets()).expect("valid").measurements();
+    // Every pass of this model fails, because an image has too few values for its new shape.
+    let shape = test_support::onnx::weights("shape", 7, &[1], 7_i64.to_le_bytes().into());
+    let nodes = [node("Reshape", &["x", "shape"], &["y"], &[])];
+    let inputs = [value("x", 1, &[-1, 1, 1, 1])];
+    let failing = file(graph(&nodes, &[shape], &inputs, &[value("y", 1, &[7])]));
+    assert!(load(input(1, 1), &failing).is_err());
+    let load = Load { weights: WeightsFile::from_bytes(&failing).expect("created"), measurements };
+    assert!(CpuModel::start(load, input(1, 1), &any_normalization(&input(1, 1))).is_ok());
+}
+
+#[test]
+#[ignore = "needs downloads"]
+fn a_session_is_replaced_only_after_many_unsuitable_rounds_in_a_row() {
+    let threads = rayon::ThreadPoolBuilder::new().num_threads(2).build().expect("started");
+    threads.install(|| {
+        let weights = WeightsFile::from_bytes(&offsets()).expect("created");
+        let session = CpuSession::start(&weights, &input(1, 1), Threading::PerImage);
+        let mut session = session.expect("valid");
+        // Each of these rounds has one image, and so wastes half of its time.
+        session.record(Threading::IntraOp, Duration::from_secs(1), 1);
+        assert!(!session.should_yield_to(Threading::IntraOp));
+        session.record(Threading::IntraOp, Duration::from_secs(1_000), 1);
+        assert!(session.should_yield_to(Threading::IntraOp));
+        assert!(!session.should_yield_to(Threading::PerImage));
+        session.record(Threading::PerImage, Duration::from_secs(1), 2);
+        assert!(!session.should_yield_to(Threading::IntraOp));
+    });
+}
+
+/// Returns the ONNX `file` with the external data in `directory` inlined.
+fn inline_external_data(file: &[u8], directory: &Path) -> Vec<u8> {
+    let read = |external: &onnx::ExternalData| {
+        let data = std::fs::read(directory.join(&external.file)).expect("written");
+        let from = &data[external.offset as usize..];
+        from[..external.length.map_or(from.len(), |length| length as usize)].to_vec()
+    };
+    let chunks = onnx::inline_external_data::<onnx::OnnxError>(file, &mut |external| {
+        Ok(read(external).len() as u64)
+    });
+    let Some(chunks) = chunks.expect("valid") else { return file.into() };
+    let mut inlined = Vec::new();
+    for chunk in chunks {
+        match chunk {
+            onnx::Chunk::Bytes(bytes) => inlined.extend(&*bytes),
+            onnx::Chunk::External(external, _) => inlined.extend(read(&external)),
+        }
+    }
+    inlined
+}
+
 /// Maximum absolute error of a logit.
 const TOLERANCE: f32 = 1e-3;
 
@@ -243,15 +337,7 @@ fn logits_match_onnx_runtime_in_python() {
             continue;
         }
         let file = std::fs::read(&path).expect("written");
-        let mut read = |external: onnx::ExternalData| {
-            let data = std::fs::read(dir.path().join(&external.file)).expect("written");
-            let from = &data[external.offset as usize..];
-            Ok::<_, onnx::OnnxError>(
-                from[..external.length.map_or(from.len(), |length| length as usize)].to_vec(),
-            )
-        };
-        let inlined = onnx::inline_external_data(&file, &mut read).expect("valid");
-        let file = inlined.map_or_else(|| file.clone(), |chunks| chunks.concat());
+        let file = inline_external_data(&file, dir.path());
         let images = read_floats(path.with_extension("images"));
         let expected = read_floats(path.with_extension("logits"));
         // The file has three square images with three channels each.

@@ -7,10 +7,13 @@ use std::sync::OnceLock;
 use dlc_image::{InputImage, Normalization};
 use dlc_model::backend::BackendError;
 use dlc_model::tensor::NamedTensors;
+use dlc_model::weights::{MappedWeights, WeightsFile};
 use dlc_sandbox::{Request, SandboxError, Server, process_cpu_time};
 use dlc_util::compute_threads;
+use parking_lot::Mutex;
 
-use super::{Readiness, Response, Round, RunnerOptions, tensors};
+use super::{LoadRequest, Readiness, Response, Round, RunnerOptions, tensors};
+use crate::findings::Measurements;
 
 /// The number of threads that a model's process leaves for its node, if the system limits threads.
 const SPARE_THREADS: usize = 8;
@@ -39,6 +42,25 @@ impl Images<'_> {
     }
 }
 
+/// What a runner gets to load its model.
+pub struct Load {
+    pub(crate) weights: WeightsFile,
+    /// What an earlier runner of the same model has measured on this kind of machine.
+    pub(crate) measurements: Option<Measurements>,
+}
+
+impl Load {
+    /// Maps the weights. The model must copy what it needs, so that later damage to the file cannot
+    /// change its results.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be mapped.
+    pub fn map(&self) -> Result<MappedWeights, BackendError> {
+        self.weights.map().map_err(BackendError::unreadable)
+    }
+}
+
 /// A model in the current process.
 pub trait Model: Send + Sync {
     /// Runs the model on the current Rayon pool, and returns the tensors named in `outputs` for
@@ -52,10 +74,15 @@ pub trait Model: Send + Sync {
     /// Returns what this process reports to the node after loading, such as the model's preferred
     /// number of images per request.
     fn readiness(&self) -> Readiness;
+
+    /// Returns what the test passes have measured, if a later runner can start with that.
+    fn measurements(&self) -> Option<Measurements> {
+        None
+    }
 }
 
-/// Serves the node's requests in a runner. The first request is the weights file, which `load`
-/// turns into a model. Each later request runs that model on images.
+/// Serves the node's requests in a runner. At the first request, `load` turns the weights into a
+/// model. Each later request runs that model on images.
 ///
 /// # Errors
 ///
@@ -63,7 +90,7 @@ pub trait Model: Send + Sync {
 pub fn serve_model<M: Model>(
     server: Server,
     options: &RunnerOptions,
-    load: impl Fn(&[u8]) -> Result<M, BackendError> + Sync,
+    load: impl Fn(Load) -> Result<M, BackendError> + Sync,
 ) -> io::Result<()> {
     // The runtime starts one more thread per compute thread, and hangs if it cannot. So check how
     // many pairs of threads the system allows.
@@ -75,12 +102,19 @@ pub fn serve_model<M: Model>(
     pool.thread_name(|index| format!("compute-{index}"))
         .build_global()
         .map_err(|error| io::Error::other(format!("cannot start its threads: {error}")))?;
+    let file = Mutex::new(Some(server.receive_file()?));
     let loaded = OnceLock::new();
     let work = |request: Request| match loaded.get() {
         Some(model) => run_round(model, &options.normalization, request),
         None => {
-            let model = load(&request.message)?;
-            Ok(dlc_protocol::encode(&loaded.get_or_init(|| model).readiness()))
+            let LoadRequest { range, digest, measurements } =
+                dlc_protocol::decode(&request.message)
+                    .map_err(|_| SandboxError::MalformedMessage)?;
+            let file = file.lock().take().expect("the node ends a runner whose load has failed");
+            let weights = WeightsFile::new(file, range).with_digest(digest);
+            let model = load(Load { weights, measurements })?;
+            let model = loaded.get_or_init(|| model);
+            Ok(dlc_protocol::encode(&(model.readiness(), model.measurements())))
         }
     };
     // While a GPU computes one request, the images of the next request are converted to input

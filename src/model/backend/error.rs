@@ -86,7 +86,17 @@ pub enum BackendError {
     Sandbox(#[from] SandboxError),
 }
 
-/// Why a weights file does not fit its manifest or its architecture.
+impl BackendError {
+    /// Converts the `error` of reading or mapping a weights file.
+    pub fn unreadable(error: std::io::Error) -> BackendError {
+        match error.kind() {
+            std::io::ErrorKind::OutOfMemory => BackendError::ModelOutOfMemory,
+            _ => WeightsError::Unreadable(error.to_string()).into(),
+        }
+    }
+}
+
+/// Why a weights file cannot be read, or does not fit its manifest or its architecture.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WeightsError {
     /// The file's digest differs from the digest in the manifest.
@@ -97,6 +107,12 @@ pub enum WeightsError {
         /// The digest of the file.
         actual: Digest,
     },
+    /// The file cannot be read, for the operating system's reason.
+    #[error("the weights cannot be read ({0}): check the disk, and try again")]
+    Unreadable(String),
+    /// A composite model's files are not where its manifest says.
+    #[error("the weights do not match the models that the manifest joins: submit the job again")]
+    Misaligned,
     /// The file was written by `torch.save`.
     #[error(
         "the weights are a Python pickle (.pt), not a safetensors file: save them with \

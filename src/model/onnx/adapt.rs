@@ -2,6 +2,8 @@
 //! signature*: the input is float32 in NCHW layout, with an optional padding mask, and the outputs
 //! are tensors.
 
+use std::borrow::Cow;
+
 use serde::Deserialize;
 
 use super::describe::{GraphInfo, ValueInfo};
@@ -151,12 +153,16 @@ impl ChainBuilder {
 }
 
 /// Rewrites an ONNX file so that it takes float32 images in NCHW layout, and returns tensors.
-/// Returns `None` if it already conforms.
+/// The result is a series of chunks, most of which borrow from `file`. Returns `None` if the file
+/// already conforms.
 ///
 /// # Errors
 ///
 /// Fails if the file is malformed.
-pub fn adapt(file: &[u8], info: &GraphInfo) -> Result<Option<Vec<u8>>, OnnxError> {
+pub fn adapt<'a>(
+    file: &'a [u8],
+    info: &GraphInfo,
+) -> Result<Option<Vec<Cow<'a, [u8]>>>, OnnxError> {
     let mut chain = ChainBuilder { nodes: Vec::new(), output: INPUT_NAME.into(), prefix: "dlc/" };
     chain.convert_images(info);
     let mut mask_input = Vec::new();
@@ -225,29 +231,33 @@ pub fn take_levels(
     let bridge = node("Identity", &[&chain.output], info.image_input.name, &[]);
     let input = value_info(name, data_type::UINT8, Some(&info.image_input.shape));
     let input = field(graph_proto::INPUT, &input);
-    replace_inputs(file, &[info.image_input.name], &[&chain.nodes, &bridge, &input])
+    Ok(replace_inputs(file, &[info.image_input.name], &[&chain.nodes, &bridge, &input])?.concat())
 }
 
-/// Returns a copy of `file` whose graph lacks the inputs with these `names`, and begins with the
-/// encoded fields in `added`.
-fn replace_inputs(file: &[u8], names: &[&[u8]], added: &[&[u8]]) -> Result<Vec<u8>, OnnxError> {
+/// Returns the chunks of a copy of `file` whose graph lacks the inputs with these `names`, and
+/// begins with the encoded fields in `added`.
+fn replace_inputs<'a>(
+    file: &'a [u8],
+    names: &[&[u8]],
+    added: &[&[u8]],
+) -> Result<Vec<Cow<'a, [u8]>>, OnnxError> {
     let graph = get_bytes(file, model_proto::GRAPH)?;
-    let mut chunks = added.to_vec();
+    let mut chunks = vec![Cow::Owned(added.concat())];
     for old in fields(graph) {
         let old = old?;
         match (old.number, old.value) {
             (graph_proto::INPUT, Value::Bytes(input))
                 if names.contains(&get_bytes(input, value_info_proto::NAME)?) => {}
-            _ => chunks.push(&graph[old.start..old.end]),
+            _ => chunks.push(graph[old.start..old.end].into()),
         }
     }
     let graph_header =
         encode_header(model_proto::GRAPH, chunks.iter().map(|chunk| chunk.len()).sum());
-    chunks.insert(0, &graph_header);
+    chunks.insert(0, graph_header.into());
     let others =
         fields(file).map_while(Result::ok).filter(|field| field.number != model_proto::GRAPH);
-    chunks.extend(others.map(|field| &file[field.start..field.end]));
-    Ok(chunks.concat())
+    chunks.extend(others.map(|field| file[field.start..field.end].into()));
+    Ok(chunks)
 }
 
 /// Encodes a `GraphProto.node` field. `attribute` is empty, or the result of [`attribute`].

@@ -80,7 +80,7 @@ mod tests {
     use test_support::onnx::{external, file, graph, weights};
 
     use super::*;
-    use crate::onnx::{fingerprint, inline_external_data};
+    use crate::onnx::{ExternalData, fingerprint, inline_external_data, join};
 
     #[test]
     fn the_detached_graph_refers_to_nothing_but_its_own_file() {
@@ -97,10 +97,11 @@ mod tests {
         let original = file(graph(&[], &[weights("small", 2, &[1], vec![7]), large], &[], &[]));
         let detached = detach_weights(&original).unwrap();
         assert!(detached.len() < 200, "{}", detached.len());
-        let restored = inline_external_data::<OnnxError>(&detached, &mut |data| {
+        let measure = &mut |data: &ExternalData| Ok::<_, OnnxError>(data.length.unwrap());
+        let restored = join(inline_external_data(&detached, measure).unwrap().unwrap(), |data| {
             assert_eq!(data.file, DETACHED_FILE);
-            Ok(original[data.offset as usize..][..data.length.unwrap() as usize].to_vec())
+            original[data.offset as usize..][..data.length.unwrap() as usize].to_vec()
         });
-        assert_eq!(fingerprint(&restored.unwrap().unwrap().concat()), fingerprint(&original));
+        assert_eq!(fingerprint(&restored), fingerprint(&original));
     }
 }

@@ -159,6 +159,16 @@ pub(crate) fn encode_header(number: u64, length: usize) -> Vec<u8> {
     [encode_varint(number << 3 | 2), encode_varint(length as u64)].concat()
 }
 
+/// Like [`encode_header`], but the result has the same size for any `length` below 32 GiB. Parsers
+/// accept the redundant bytes.
+pub(crate) fn encode_padded_header(number: u64, length: u64) -> Vec<u8> {
+    assert!(length < 1 << 35, "the length fits in five groups of seven bits");
+    let mut header = encode_varint(number << 3 | 2);
+    header.extend([0, 7, 14, 21].map(|shift| (length >> shift) as u8 | 0x80));
+    header.push((length >> 28) as u8);
+    header
+}
+
 /// Encodes a length-delimited field.
 pub(crate) fn field(number: u64, content: &[u8]) -> Vec<u8> {
     [&encode_header(number, content.len()), content].concat()

@@ -180,8 +180,9 @@ impl Coordinator {
     /// Fails if a job is stuck because every live node has rejected its model.
     fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
         let status = job.status(self.scheduler.has_started(job.id));
-        let is_waiting = matches!(status, JobStatus::Queued | JobStatus::InProgress)
-            && job.row_count < job.total;
+        // A job over shards has no inputs until a node with the model has read one.
+        let has_work = job.row_count < job.total || job.is_listing() && job.needs_model();
+        let is_waiting = matches!(status, JobStatus::Queued | JobStatus::InProgress) && has_work;
         let mut failures = self.scheduler.load_failures(&job.spec.model);
         // Files that are unavailable may come back, so only a rejection of the model counts.
         failures.retain(|(_, failure)| matches!(failure, LoadFailure::Refused(_)));
@@ -302,6 +303,7 @@ fn published_models(ctx: &Context) -> Vec<PublishedModel> {
             version: published.version,
             manifest: files.manifest,
             weights: files.weights,
+            further_weights: files.further_weights,
         })
     });
     published.collect()

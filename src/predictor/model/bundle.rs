@@ -8,6 +8,7 @@ use dlc_image::View;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::{ExtraModel, Manifest};
 use dlc_model::postprocess;
+use dlc_model::weights::{self, WeightsFile};
 use dlc_protocol::model::precision::Precision;
 use dlc_table::{Record, Value};
 
@@ -20,27 +21,29 @@ pub(crate) struct LoadedExtra {
     pub(crate) spec: RowSpec,
 }
 
-/// Loads the job's first model and all models of `--also` from their concatenated `weights`.
+/// Loads the job's first model and all models of `--also` from their `files`.
 pub(crate) fn load(
     loader: &mut dyn BackendLoader,
     manifest: Manifest,
-    mut weights: &[u8],
+    files: &[WeightsFile],
     precision: Precision,
 ) -> Result<LoadedModel, BackendError> {
     let count = 1 + manifest.extras().len();
+    let mut files = files.to_vec();
     let mut extras = Vec::new();
     for ExtraModel { column, offset, manifest } in manifest.extras().iter().rev() {
-        let own_weights = weights.split_off(*offset..).unwrap_or_default();
+        let (earlier_files, own_files) = weights::split_at(&files, *offset as u64);
+        files = earlier_files;
         let name = format!("{} (--also {column})", manifest.name);
         let output = postprocess::resolve_for_extra(manifest)
             .map_err(|cause| BackendError::UnusableExtra(format!("{name} {cause}")))?;
-        let model = LoadedModel::load(loader, manifest.clone(), own_weights, precision)
+        let model = LoadedModel::load(loader, manifest.clone(), &own_files, precision)
             .map_err(|error| explain(error, &name, count))?;
         let spec = RowSpec { output, labels: None };
         extras.insert(0, LoadedExtra { model: LoadedModel { name, ..model }, spec });
     }
     let name = manifest.first_name().to_string();
-    let first = LoadedModel::load_without_extras(loader, manifest, weights, precision)
+    let first = LoadedModel::load_without_extras(loader, manifest, &files, precision)
         .map_err(|error| explain(error, &name, count))?;
     Ok(LoadedModel { extras, ..first })
 }

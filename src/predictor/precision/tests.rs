@@ -8,6 +8,7 @@ use dlc_model::backend::{BackendError, BackendLoader, Bfloat16Obstacle, Placemen
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_model::weights::WeightsFile;
 use dlc_protocol::model::precision::Precision;
 use dlc_sandbox::SandboxError;
 
@@ -64,14 +65,18 @@ impl Backend for FakeRunner {
 struct FakeLoader([Arc<FakeRunner>; 2], Option<f64>);
 
 impl BackendLoader for FakeLoader {
-    fn load(&mut self, _: &mut Manifest, _: &[u8]) -> Result<Arc<dyn Backend>, BackendError> {
+    fn load(
+        &mut self,
+        _: &mut Manifest,
+        _: &WeightsFile,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
         Ok(self.0[0].clone())
     }
 
     fn load_bfloat16(
         &mut self,
         _: &Manifest,
-        _: &[u8],
+        _: &WeightsFile,
     ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
         Ok(Bfloat16Backend { backend: self.0[1].clone(), speedup: self.1 })
     }
@@ -122,7 +127,9 @@ fn run_with_speedup(
     let runner =
         |function| Arc::new(FakeRunner { function, images: 0.into(), is_dead: false.into() });
     let mut loader = FakeLoader(functions.map(runner), speedup);
-    let mut predictor = Predictor::load(&mut loader, manifest, b"", Precision::Half).unwrap();
+    let mut predictor =
+        Predictor::load(&mut loader, manifest, &crate::tests::weights(b"m"), Precision::Half)
+            .unwrap();
     let rows = calls.iter().flat_map(|files| predictor.predict(files, &spec).unwrap());
     let outcomes = rows.map(|row| row.outcome).collect();
     let choice = predictor.choice();

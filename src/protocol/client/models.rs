@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Model;
+use crate::model::{Model, ModelFiles};
 use crate::scheduler::DeviceName;
 use crate::sdfs::LocatedBlob;
-use crate::types::{ModelName, NodeId};
+use crate::types::{Digest, ModelName, NodeId};
 
 /// A model in a node's model directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +14,17 @@ pub struct LocalModel {
     pub name: ModelName,
     /// Why the model cannot be published; `None` if it can.
     pub problem: Option<String>,
+}
+
+/// A weights file in a node's model directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalWeights {
+    /// The file's path on the node's machine.
+    pub path: String,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The digest of the file.
+    pub digest: Digest,
 }
 
 /// A published model and the locations of its files.
@@ -27,6 +38,20 @@ pub struct PublishedModel {
     pub manifest: LocatedBlob,
     /// The weights file.
     pub weights: LocatedBlob,
+    /// The files of [`Model::further_weights`].
+    pub further_weights: Vec<LocatedBlob>,
+}
+
+impl PublishedModel {
+    /// Returns what a node needs to load the model at full precision.
+    pub fn files(&self) -> ModelFiles {
+        ModelFiles {
+            key: self.model.key(),
+            manifest: self.manifest.clone(),
+            weights: self.weights.clone(),
+            further_weights: self.further_weights.clone(),
+        }
+    }
 }
 
 /// The device on which one node runs a model. The JSON field names are part of `status --json`.

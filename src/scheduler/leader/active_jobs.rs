@@ -131,7 +131,9 @@ impl ActiveJobs {
         self.running_mut().for_each(ActiveJob::charge);
         for node in nodes.records_mut() {
             // Waiting is of no use to a job that would get no task on this node anyway.
-            let served = self.unpaused().filter(|active| active.may_have_access(node));
+            let served = self
+                .unpaused()
+                .filter(|active| active.needs_model() && active.may_have_access(node));
             let needed = served.map(ActiveJob::model).collect();
             node.update_load_wait(now, needed);
         }

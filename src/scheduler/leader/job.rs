@@ -80,6 +80,8 @@ struct Settings {
 pub(crate) struct ActiveJob {
     settings: Settings,
     phase: Phase,
+    /// The value of [`Job::needs_model`].
+    needs_model: bool,
     discovery: Discovery,
     leases: Leases,
     retries: Retries,
@@ -108,6 +110,7 @@ impl ActiveJob {
         ActiveJob {
             settings,
             phase: Phase::of(job),
+            needs_model: job.needs_model(),
             discovery: Discovery::new(job, term),
             leases: Leases::default(),
             retries: Retries::default(),
@@ -127,6 +130,10 @@ impl ActiveJob {
 
     pub(crate) fn model(&self) -> &ModelKey {
         &self.settings.model
+    }
+
+    pub(crate) fn needs_model(&self) -> bool {
+        self.needs_model
     }
 
     pub(crate) fn is_tiled(&self) -> bool {
@@ -193,6 +200,7 @@ impl ActiveJob {
     /// Brings all parts in line with the log, and with the loaded pages.
     pub(crate) fn catch_up(&mut self, term: Term, job: &Job, nodes: &Nodes) {
         self.phase = Phase::of(job);
+        self.needs_model = job.needs_model();
         if job.cancelled {
             return self.cancel();
         }

@@ -136,6 +136,16 @@ impl Job {
         !self.cancelled && self.inputs.listing().is_some_and(|listing| !listing.cursors.is_empty())
     }
 
+    /// Returns whether the nodes should load the job's model. A job with a table waits until it has
+    /// found an input to compute, so that a rerun with nothing new starts no runner.
+    pub fn needs_model(&self) -> bool {
+        // Only a node with the model reads a shard, because it keeps the images that it finds.
+        let has_shards = self.inputs.listing().is_some_and(|listing| {
+            listing.shard_count > 0 && !listing.source.selection.format().is_text_list()
+        });
+        self.writing.is_none() || self.total > 0 || has_shards
+    }
+
     /// Returns whether the job accepts no more rows, because every input has a row or the job was
     /// cancelled. If the log drops rows, the job computes again.
     pub fn is_done_computing(&self) -> bool {
@@ -225,7 +235,7 @@ impl Job {
     /// Iterates over the blobs of the job's model, postprocessor parameters and uploaded input
     /// list.
     pub(crate) fn model_blobs(&self) -> impl Iterator<Item = BlobId> {
-        let files = [&self.model.manifest, &self.model.weights].into_iter();
+        let files = self.model.files();
         files.chain(&self.spec.output.parameters).chain(&self.spec.uploaded).map(|file| file.blob)
     }
 

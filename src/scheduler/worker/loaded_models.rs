@@ -124,7 +124,8 @@ impl LoadedModels {
             return;
         }
         self.waits_revision = Some(jobs.revision());
-        let needed = Vec::from_iter(jobs.unfinished().map(|job| job.spec.model.clone()));
+        let computing = jobs.unfinished().filter(|job| job.needs_model());
+        let needed = Vec::from_iter(computing.map(|job| job.spec.model.clone()));
         self.waits.update(now, needed.iter().collect(), &self.loaded);
         // The next job tries at once, because the user may have repaired the device.
         self.restarts.retain(|model, _| needed.contains(model));
@@ -188,7 +189,8 @@ impl LoadedModels {
             if self.waits.missing().count() == 0 {
                 return None;
             }
-            let job = jobs.unfinished().find(|job| self.is_due(now, &job.spec.model))?;
+            let mut computing = jobs.unfinished().filter(|job| job.needs_model());
+            let job = computing.find(|job| self.is_due(now, &job.spec.model))?;
             let key = job.spec.model.clone();
             let Some(files) = locate(&job.model) else {
                 // Recording a failure informs the leader, and the backoff lets the next model load.
@@ -326,6 +328,7 @@ mod tests {
             key: model.key(),
             manifest: located(&model.manifest),
             weights: located(&model.weights),
+            further_weights: Vec::new(),
         })
     }
 

@@ -6,10 +6,10 @@
 //! *temporary* node ends with this command.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
-use dlc_protocol::client::Refusal;
+use dlc_protocol::client::{JobStatus, JobSummary, Refusal};
 use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::address::{is_in_bucket, normalize_root};
@@ -26,7 +26,7 @@ use crate::jobs::wait;
 use crate::output::accuracy::add_accuracy;
 use crate::output::precision::Suggestion;
 use crate::output::report::ReportFile;
-use crate::output::summary;
+use crate::output::summary::{self, Times};
 use crate::{Caller, CommandError, CommandOutput, NodeKind};
 
 /// Returns whether the value of `--out` names a directory or a prefix in a bucket.
@@ -85,6 +85,27 @@ pub(super) fn has_table(out: &str) -> bool {
     !is_in_bucket(out) && Path::new(out).join(DestinationFile::Manifest.to_string()).exists()
 }
 
+/// Returns whether `out` may have a table. Only a node looks into a bucket.
+pub(super) fn may_have_table(out: &str) -> bool {
+    is_in_bucket(out) || has_table(out)
+}
+
+/// Measures how long a job has waited for its model before its first task. That is a part of the
+/// command's start, and not of its computing.
+#[derive(Default)]
+struct LoadTimer {
+    began: Option<Instant>,
+    elapsed: Duration,
+}
+
+impl LoadTimer {
+    fn observe(&mut self, running: &JobSummary) {
+        if running.info.status == JobStatus::Queued && running.loading.is_some() {
+            self.elapsed = self.began.get_or_insert_with(Instant::now).elapsed();
+        }
+    }
+}
+
 /// Shows the progress of the submitted job until it ends, and then summarizes the table in `out`.
 pub(super) fn wait_for_parts(
     client: &mut Client,
@@ -97,7 +118,10 @@ pub(super) fn wait_for_parts(
     let job = submission.job();
     let started = Instant::now();
     let followed = submission.check_interrupt().map_err(CommandError::from);
-    let followed = followed.and_then(|()| wait::follow(client, job, caller.node, suggestion));
+    let mut load = LoadTimer::default();
+    let followed = followed.and_then(|()| {
+        wait::follow_with(client, job, caller.node, suggestion, |running| load.observe(running))
+    });
     let ended = match (followed, caller.node) {
         (Ok(ended), _) => ended,
         (Err(error), NodeKind::Lasting) => return Err(submission.leave(client, error, out)),
@@ -107,13 +131,22 @@ pub(super) fn wait_for_parts(
             cancel(client, job);
             return Err(DestinationError::JobSuspended { out: out.into() }.into());
         }
-        (Err(error), NodeKind::Temporary) => return Err(error),
+        (Err(error), NodeKind::Temporary) => {
+            // The job would wait for its model forever, and the next run for this job's lease.
+            if matches!(
+                error,
+                CommandError::Client(ClientError::Refused(Refusal::ModelNotLoaded { .. }))
+            ) {
+                cancel(client, job);
+            }
+            return Err(error);
+        }
     };
     drop(submission);
     wait::announce_limit(&ended);
-    let seconds = started.elapsed().as_secs_f64();
+    let times = Times::until_now(caller.started, started + load.elapsed);
     let mut json = wait::describe(&ended);
-    json["seconds"] = seconds.into();
+    times.add_to(&mut json);
     if let Err(error) = wait::check_completed(&ended) {
         if caller.node == NodeKind::Temporary {
             // Keep the node alive until it has released its lease on the table, so that the next
@@ -130,7 +163,9 @@ pub(super) fn wait_for_parts(
     if verdict.is_ok() && errors > 0 {
         verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
     }
-    let mut text = summary::of_parts(&ended, out, seconds);
+    let times = times.with_total_since(caller.started);
+    times.add_to(&mut json);
+    let mut text = summary::of_parts(&ended, out, times);
     add_accuracy(client, &ended, &mut text, &mut json);
     text += &summary::name_listers(&ended);
     if caller.node == NodeKind::Lasting {

@@ -9,13 +9,14 @@ use std::io::{self, Read, Write};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::embedding;
+use dlc_model::weights::WeightsFile;
 use dlc_predictor::RowSpec;
 use dlc_protocol::PROTOCOL_VERSION;
 use dlc_protocol::model::precision::Precision;
 use dlc_table::Schema;
 
 use super::PredictorError;
-use crate::local::frames::{read_frame, write_frame};
+use crate::local::frames::{read_frame, read_length, write_frame, write_length};
 
 /// All that a `dlc.Predictor` in a worker of Ray, Daft or Spark needs to compute rows.
 pub(super) struct Package {
@@ -25,7 +26,7 @@ pub(super) struct Package {
     /// The length of each embedding. `None` if the rows have no embeddings, or if the length
     /// depends on the image.
     pub(super) embedding_length: Option<u32>,
-    pub(super) weights: Vec<u8>,
+    pub(super) weights: Vec<WeightsFile>,
 }
 
 impl Package {
@@ -41,9 +42,11 @@ impl Package {
         let rows =
             dlc_protocol::encode(&(&self.spec.output, self.precision, self.embedding_length));
         let labels = self.spec.labels.as_deref().map(LabelSet::to_bytes).unwrap_or_default();
-        let frames =
-            [&vec![PROTOCOL_VERSION], &self.manifest.to_bytes(), &rows, &labels, &self.weights];
-        frames.into_iter().try_for_each(|frame| write_frame(output, frame))
+        let frames = [&vec![PROTOCOL_VERSION], &self.manifest.to_bytes(), &rows, &labels];
+        frames.into_iter().try_for_each(|frame| write_frame(output, frame))?;
+        // The last frame has the weights of all models, one after the other.
+        write_length(output, self.weights.iter().map(WeightsFile::bytes).sum())?;
+        self.weights.iter().try_for_each(|file| io::copy(&mut file.reader(), output).map(drop))
     }
 
     pub(super) fn read(input: &mut impl Read) -> Result<Package, PredictorError> {
@@ -59,6 +62,12 @@ impl Package {
             labels => Some(LabelSet::parse(labels).ok_or(OtherRelease)?.into()),
         };
         let spec = RowSpec { output, labels };
-        Ok(Package { manifest, spec, precision, embedding_length, weights: read_frame(input)? })
+        let length = read_length(input)?;
+        let weights =
+            WeightsFile::in_memory(|file| io::copy(&mut input.take(length), file).map(drop))?;
+        if weights.bytes() < length {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        Ok(Package { manifest, spec, precision, embedding_length, weights: vec![weights] })
     }
 }

@@ -1,6 +1,7 @@
 //! Checks that the tensors of a checkpoint fit a shipped graph, and binds them to the graph.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 
 use dlc_model::onnx::{self, FloatTensor};
 use dlc_weights::{StoredTensor, Tensors, WeightsError};
@@ -83,9 +84,11 @@ fn fits(tensor: &StoredTensor, shape: &[Size], classes: &mut Option<u64>) -> boo
     true
 }
 
-/// Returns the shipped `graph` with these `tensors`, which must have been compared, as its weights.
-pub(super) fn bind(graph: &[u8], tensors: &Tensors) -> Result<Vec<u8>, ExportError> {
-    onnx::bind_inputs(graph, |name| tensors.get(name).map(|tensor| read(name, tensor)).transpose())
+/// Writes the shipped `graph` to `out`, with these `tensors` as its weights. The tensors must have
+/// been compared.
+pub(super) fn bind(graph: &[u8], tensors: &Tensors, out: &mut File) -> Result<(), ExportError> {
+    let read = |name: &str| tensors.get(name).map(|tensor| read(name, tensor)).transpose();
+    onnx::bind_inputs(graph, read, out)
 }
 
 /// Reads the tensor `name` as float32.

@@ -5,6 +5,7 @@
 
 use dlc_inference::RawRunner;
 use dlc_model::tensor::{Elements, Tensor};
+use dlc_model::weights::WeightsFile;
 use dlc_tokenizer::{Length, Request, TokenizerError};
 use dlc_util::progress;
 use dlc_util::terminal::detail;
@@ -81,7 +82,9 @@ impl TextTower {
         tensors: &Tensors,
         tokens: &[Vec<u32>],
     ) -> Result<TextEmbeddings, ExportError> {
-        let (runner, _) = RawRunner::start(&tensors::bind(graph, tensors)?)?;
+        let file = WeightsFile::in_memory(|out| tensors::bind(graph, tensors, out))?;
+        let (runner, _) = RawRunner::start(&file)?;
+        drop(file);
         let bar = progress::steps(tokens.len() as u64, "embed texts");
         let mut embeddings = Vec::new();
         for ids in tokens {

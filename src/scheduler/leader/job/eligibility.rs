@@ -54,13 +54,22 @@ impl ActiveJob {
         !has_refused
     }
 
+    /// Returns whether the node can read for the job. Until the job needs its model, it reads only
+    /// lists, which any node with its directory can do.
+    fn can_read_on(&self, name: &NodeId, node: &WorkerRecord) -> bool {
+        if self.needs_model() {
+            return self.can_run_on(name, node);
+        }
+        self.has_access(node) && !node.is_draining()
+    }
+
     pub(super) fn readers(&self, nodes: &Nodes) -> Readers {
         let mut readers = Vec::new();
         let mut starting = Vec::new();
         let mut loading = None;
         for (name, node) in nodes.iter() {
             // A node whose task is late may hang forever, and no input must wait for it.
-            if self.can_run_on(name, node) && !node.is_late() {
+            if self.can_read_on(name, node) && !node.is_late() {
                 readers.push(name.clone());
             } else if self.is_starting_on(name, node) {
                 starting.push(name.clone());

@@ -68,7 +68,7 @@ impl ActiveJob {
 
     /// Says which load of a model holds the job up, if any.
     pub(crate) fn explain_loading(&self, now: Time, job: &Job, nodes: &Nodes) -> Option<String> {
-        if job.paused || job.is_done_computing() {
+        if job.paused || job.is_done_computing() || !job.needs_model() {
             return None;
         }
         if let Some(cause) = self.explain_model(job, nodes) {
@@ -142,7 +142,7 @@ impl ActiveJob {
         let is_loaded = nodes.records().any(|node| {
             node.has_loaded(self.model()) && node.access(job.id) != Some(&Access::NotShared)
         });
-        if job.is_done_computing() || is_loaded {
+        if job.is_done_computing() || !job.needs_model() || is_loaded {
             return None;
         }
         let model = &job.model.name;

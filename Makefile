@@ -201,7 +201,7 @@ bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@$(WITH_MINIO) tests/bench/peers/run.sh $(PARTS)
 
-bench-pytorch: build data-flowers ## dlc, a PyTorch loop and OpenVINO with the same models from the hub; PARTS= (resnet50 vit dinov2 detr), ROUNDS=, SIZE=
+bench-pytorch: build data-flowers ## dlc, a PyTorch loop and OpenVINO with the same models from the hub, and the cost of a start; PARTS= (start resnet50 vit dinov2 detr), ROUNDS=, SIZE=
 	@"$$(tests/support/environment.sh models)/bin/python" -B -u tests/bench/peers/hub_models.py $(PARTS)
 
 bench-sdfs: build ## SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=

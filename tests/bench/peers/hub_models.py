@@ -22,6 +22,7 @@ import psutil
 import pyarrow.parquet
 
 import figures
+import start
 from hosts import PROGRAMS, executable, python
 from memory import MemorySampler
 from rounds import median, noise, take_turns
@@ -182,9 +183,10 @@ def compare(name, directory):
 
 
 def main():
-    selected = sys.argv[1:] or list(MODELS)
-    if not set(selected) <= set(MODELS):
-        sys.exit(f"error: PARTS selects from: {' '.join(MODELS)}")
+    parts = ["start", *MODELS]
+    selected = sys.argv[1:] or parts
+    if not set(selected) <= set(parts):
+        sys.exit(f"error: PARTS selects from: {' '.join(parts)}")
     if importlib.util.find_spec("openvino_telemetry"):
         sys.exit(
             f"error: OpenVINO would send telemetry: remove openvino-telemetry from {sys.prefix}"
@@ -193,7 +195,11 @@ def main():
         print("This processor has no bfloat16 instructions, so bfloat16 is not measured.")
     for name in selected:
         with tempfile.TemporaryDirectory() as directory:
-            samples = compare(name, Path(directory))
+            if name == "start":
+                images = copy_photographs(Path(directory, "images"), start.IMAGE_COUNT)
+                samples = start.compare(images, ROUNDS)
+            else:
+                samples = compare(name, Path(directory))
         if path := figures.data_file():
             medians = {metric: median(values) for metric, values in samples.items()}
             # Another machine's bfloat16 figures must not stay beside this machine's figures.

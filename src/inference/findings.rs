@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 
 /// The directory of the findings in the user's cache.
 const DIRECTORY: &str = "findings";
-/// A larger finding is not remembered. Its size is up to an untrusted model.
-const FINDING_BYTES_MAX: usize = 64 << 10;
+/// A larger finding is not remembered. Its size is up to an untrusted model. The outputs of RT-DETR
+/// for one image take about 300 kB.
+const FINDING_BYTES_MAX: usize = 1 << 20;
 
 /// How an ONNX model behaves on the CPU. The runner derives its batches and its limits from this.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -45,22 +46,23 @@ pub(crate) struct Batching {
 }
 
 /// Everything that a finding depends on.
-pub(crate) struct Subject(Digest);
+pub struct Subject(Digest);
 
 impl Subject {
     /// Identifies the `test` of this name, on the model with these `weights` and `settings`.
-    pub(crate) fn new(test: &str, weights: Digest, settings: &str) -> Subject {
+    pub fn new(test: &str, weights: Digest, settings: &str) -> Subject {
         let release = env!("CARGO_PKG_VERSION");
         let text = format!("{test}\n{weights}\n{settings}\n{release}\n{}", processor::describe());
         Subject(Digest::of(text.as_bytes()))
     }
 
     /// Returns what the test has found before.
-    pub(crate) fn recall<T: DeserializeOwned>(&self) -> Option<T> {
+    pub fn recall<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_slice(&std::fs::read(self.path()?).ok()?).ok()
     }
 
-    pub(crate) fn remember(&self, finding: &impl Serialize) {
+    /// Stores what the test has found, unless it is too large.
+    pub fn remember(&self, finding: &impl Serialize) {
         let json = serde_json::to_vec(finding).expect("plain values serialize to JSON");
         if json.len() <= FINDING_BYTES_MAX
             && let Some(path) = self.path()

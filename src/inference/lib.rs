@@ -8,7 +8,7 @@
 //!
 //! A model has one runner on the CPU, or one for each GPU: see the modules `device` and `gpu`.
 //!
-//! The module `findings` spares a later start most of its test passes.
+//! The module [`findings`] spares a later start most of its test passes.
 //!
 //! The HEIF decoder runs in a sandbox too. Manifests are in `dlc_model`.
 
@@ -16,7 +16,7 @@ mod agreement;
 mod bfloat16;
 mod device;
 mod error;
-mod findings;
+pub mod findings;
 mod gpu;
 mod health_check;
 mod launcher;

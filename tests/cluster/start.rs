@@ -1,10 +1,13 @@
 //! What the start of a model costs, counted in bytes and runners instead of seconds.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::DirEntryExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
+use test_support::detectors::{DETR_FILES, detr};
 use test_support::onnx::{file, floats, graph, integer, integers, node, value};
 use test_support::{Cluster, executable};
 
@@ -85,6 +88,29 @@ fn only_a_run_with_something_to_compute_starts_a_runner() {
 
     fs::copy(home.join("bars/bar0.png"), home.join("bars/new.png")).unwrap();
     assert_eq!(run(&["one.onnx", "bars", "-o", "table/"]), (0, Some(1), true));
+}
+
+#[test]
+fn a_later_start_repeats_no_test_pass() {
+    let home = tempfile::tempdir().unwrap();
+    let home = home.path();
+    draw_bars(&home.join("bars"));
+    // Without its `config.json`, only a test run shows that this model is a detector.
+    fs::write(home.join("detr.onnx"), detr()).unwrap();
+    fs::write(home.join("labels.txt"), "ball\nbrick\n").unwrap();
+    fs::write(home.join(DETR_FILES[1].0), DETR_FILES[1].1).unwrap();
+    // Each test pass replaces the file of its finding, which changes the inode.
+    let run = || {
+        let infer = ["--node=private", "infer", "detr.onnx", "bars", "-o", "boxes.jsonl"];
+        let output = dlc(home, &infer).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let findings = fs::read_dir(home.join(".cache/dlc/findings")).unwrap().flatten();
+        let inodes = BTreeSet::from_iter(findings.map(|file| (file.file_name(), file.ino())));
+        (inodes, fs::read_to_string(home.join("boxes.jsonl")).unwrap())
+    };
+    let first = run();
+    assert_eq!(first.0.len(), 3, "the detector's outputs, the measurements and the warm-up");
+    assert_eq!(run(), first);
 }
 
 #[test]

@@ -3,15 +3,17 @@
 //! The evidence is all that is known about the model: its graph, its metadata, the user's settings,
 //! and any outputs for a test image. This module adds those outputs.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 
 use dlc_inference::RawRunner;
+use dlc_inference::findings::Subject;
 use dlc_model::onnx;
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_model::weights::WeightsFile;
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_util::terminal::detail;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::evidence::{Evidence, ObservedOutput};
 use super::{queries, yolo};
@@ -31,6 +33,13 @@ struct Signature {
     outputs: Vec<String>,
 }
 
+/// One output for the test image, without the batch axis.
+#[derive(Serialize, Deserialize)]
+struct TestOutput {
+    shape: Vec<i64>,
+    values: Vec<f32>,
+}
+
 /// Adds the shapes and the values of the outputs for a test image to `evidence`, if they can help
 /// to recognize a detector. The calling program must start with
 /// [`dlc_inference::run_if_sandboxed`].
@@ -38,22 +47,41 @@ pub(crate) fn observe(evidence: &mut Evidence, file: &WeightsFile) {
     if !is_needed(evidence) {
         return;
     }
-    let shape = input_shape(evidence);
-    let mut tensors = match run(evidence, file, shape) {
-        Ok(tensors) => tensors,
+    let mut found = match recall_or_run(evidence, file) {
+        Ok(found) => found,
         // This is not fatal: the model may just need another image size. It is then recognized from
         // its declared shapes and its labels alone.
         Err(error) => return detail(&format!("the model fails on a test image: {error}")),
     };
     for output in &mut evidence.outputs {
-        let Some(mut tensor) = tensors.remove(&output.name) else { continue };
+        if let Some(TestOutput { shape, values }) = found.remove(&output.name) {
+            output.shape = shape;
+            output.values = values;
+        }
+    }
+}
+
+/// Returns the outputs for the test image by their names. Only the first command runs the model.
+fn recall_or_run(
+    evidence: &Evidence,
+    file: &WeightsFile,
+) -> Result<BTreeMap<String, TestOutput>, Box<dyn Error>> {
+    let input = input_shape(evidence);
+    let subject = Subject::new("detector", file.digest()?, &format!("{input:?}"));
+    if let Some(outputs) = subject.recall() {
+        return Ok(outputs);
+    }
+    let mut outputs = BTreeMap::new();
+    for (name, mut tensor) in run(evidence, file, input)? {
         // Remove the batch axis, if the output has one.
-        if tensor.shape.first() == Some(&(shape[0] as usize)) {
+        if tensor.shape.first() == Some(&(input[0] as usize)) {
             tensor = tensor.slice(0);
         }
-        output.shape = tensor.shape.iter().map(|size| *size as i64).collect();
-        output.values = tensor.into_floats();
+        let shape = tensor.shape.iter().map(|size| *size as i64).collect();
+        outputs.insert(name, TestOutput { shape, values: tensor.into_floats() });
     }
+    subject.remember(&outputs);
+    Ok(outputs)
 }
 
 /// Returns whether a test pass could help to recognize a detector. Other models skip the pass,

@@ -42,8 +42,10 @@ def upload(directory, files):
     for start in range(0, len(text), SCRIPT_BYTES_MAX):
         server.run(f"printf %s {text[start : start + SCRIPT_BYTES_MAX]} >>/tmp/upload")
     target = f"/export{directory}"
-    unpack = f"tar --extract --gzip --touch --overwrite --directory {target}"
-    server.run(f"mkdir -p {target} && base64 -d /tmp/upload | {unpack} && rm /tmp/upload")
+    # tar cannot overwrite a file that the server has delegated to a client, but cp waits for it.
+    unpack = "mkdir /tmp/new && base64 -d /tmp/upload | tar --extract --gzip --directory /tmp/new"
+    server.run(f"{unpack} && mkdir -p {target} && cp -r /tmp/new/* {target}")
+    server.run("rm -r /tmp/upload /tmp/new")
 
 
 def png(number):
@@ -158,12 +160,13 @@ def test_the_guide_installs_a_cluster_below_a_private_directory():
 
 
 def test_a_rerun_costs_one_request_per_file():
-    before = sum(on_each(NODES, count_requests))
+    before = on_each(NODES, count_requests)
     assert " 0 computed" in b.run(infer_command("/nfs/many", "many"), "ann")
-    requests = sum(on_each(NODES, count_requests)) - before
-    # The table, the model and the paths need some requests too. And a node that has not yet seen
-    # the first 200 files must examine them.
-    assert MANY <= requests <= MANY + 1000
+    requests = np.subtract(on_each(NODES, count_requests), before)
+    print("the requests of each machine:", requests)
+    # The table, the model and the paths need requests too, and more of them on a slow host. Each
+    # node also examines some files, to see that it has the same dataset.
+    assert MANY <= requests.sum() < 2 * MANY
 
 
 @pytest.mark.parametrize("dataset", ["photos", "list.txt"])

@@ -1,9 +1,10 @@
-"""Keeps the URLs whose images are large enough, are not flagged, and are no copies of others.
+"""Keeps the URLs whose images are large enough, are not flagged, and do not look like others.
 
     dlc infer facebook/dinov2-small urls.parquet --also nsfw=./nsfw --metadata --out rows/
     python curate_urls.py rows/ curated.parquet
 
 The query compares all pairs, which suits about 50,000 images. near_duplicates.py is much faster.
+Both miss many copies that are small and heavily compressed: that example gives the figures.
 """
 
 import sys

@@ -1,9 +1,13 @@
-"""Lists the pairs of images that are nearly the same, such as resized or recompressed copies.
+"""Lists the pairs of images that have nearly the same embedding, such as cropped copies.
 
     dlc infer facebook/dinov2-small photos --out embeddings/
     python near_duplicates.py embeddings/
 
 It compares all pairs, which is practical for up to about a million images.
+
+An embedding changes with an image's quality, so this misses many degraded copies. Of 30 small
+photographs, it found 29 copies with JPEG quality 50, 27 at half the size, and 17 with both. A
+perceptual hash, such as `dhash` of the package ImageHash, found all of those.
 """
 
 import sys

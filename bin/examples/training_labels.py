@@ -3,11 +3,13 @@
 dlc infer yolo11n-seg.onnx photos/ -o rows/
 python training_labels.py rows/ photos/ dataset/
 
-The new directory gets coco.json, and data.yaml for Ultralytics. Both datasets have the model's own
-class numbers. Only COCO has a place for the scores. Masks need pycocotools and OpenCV.
+The new directory gets a copy of the images, coco.json, data.yaml for Ultralytics, and classes.txt
+for Label Studio. Both datasets have the model's own class numbers. Only COCO has a place for the
+scores. Masks need pycocotools and OpenCV.
 """
 
 import json
+import shutil
 import sys
 from pathlib import Path
 
@@ -27,6 +29,15 @@ def read_classes(table):
     if len(lists) != 1 or lists == {b"[]"}:
         sys.exit("the table has no single list of classes: write a new table with a labeled model")
     return json.loads(lists.pop())
+
+
+def unique_names(classes):
+    """Numbers the classes that share a name, such as DETR's `N/A`. Labelling tools refuse them."""
+    names = list(classes)
+    for number, name in enumerate(classes):
+        if classes.count(name) > 1:
+            names[number] = f"{name} {number}"
+    return names
 
 
 def class_number(box, classes):
@@ -120,22 +131,32 @@ def rows_with_boxes(table):
                 yield row
 
 
+def choose_name(file, output):
+    """Returns a name for the copy of an image. a/1.jpg, b/1.jpg and a/1.png need three labels."""
+    original = name = Path(Path(file).name)
+    number = 1
+    while (output / "labels" / name.with_suffix(".txt")).exists():
+        number += 1
+        name = original.with_stem(f"{original.stem}-{number}")
+    return name
+
+
 def main(table_path, photos, output):
     table = dlc.open_table(table_path)
     classes = read_classes(table)
-    categories = [{"id": number, "name": name} for number, name in enumerate(classes)]
+    names = unique_names(classes)
+    categories = [{"id": number, "name": name} for number, name in enumerate(names)]
     coco = {"info": {}, "images": [], "annotations": [], "categories": categories}
-    settings = {"train": "images", "val": "images", "names": classes}
+    settings = {"train": "images", "val": "images", "names": names}
     (output / "images").mkdir(parents=True)
     (output / "labels").mkdir()
 
     for image_id, row in enumerate(rows_with_boxes(table), 1):
-        # The number keeps a/1.jpg, b/1.jpg and a/1.png apart.
-        name = Path(f"{image_id}-{Path(row['file']).name}")
-        (output / "images" / name).symlink_to((photos / row["file"]).resolve(strict=True))
+        name = choose_name(row["file"], output)
+        shutil.copyfile(photos / row["file"], output / "images" / name)
         write_yolo_labels(output / "labels" / name.with_suffix(".txt"), row, classes)
         size = {"width": row["width"], "height": row["height"]}
-        coco["images"].append({"id": image_id, "file_name": row["file"], **size})
+        coco["images"].append({"id": image_id, "file_name": str(name), **size})
         for box in row["boxes"]:
             annotation = coco_annotation(box, row)
             annotation.update(id=len(coco["annotations"]) + 1, image_id=image_id, iscrowd=0)
@@ -147,6 +168,7 @@ def main(table_path, photos, output):
         for category in categories:
             category.update(keypoints=list(map(str, range(settings["kpt_shape"][0]))), skeleton=[])
     (output / "coco.json").write_text(json.dumps(coco))
+    (output / "classes.txt").write_text("".join(f"{name}\n" for name in names), "utf-8")
     # Any JSON document is YAML too.
     (output / "data.yaml").write_text(json.dumps(settings, indent=2, ensure_ascii=False), "utf-8")
     print(f"{output} has {len(coco['images'])} images with {len(coco['annotations'])} objects")

@@ -17,7 +17,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from conftest import ROOT, command
-from PIL import Image
+from PIL import Image, ImageOps
 from pycocotools import mask as rle
 from pycocotools.coco import COCO
 from tiny_models import write_constant_model, write_detector
@@ -50,7 +50,16 @@ def test_rows_agree_with_ultralytics_and_a_shift_does_not(seed):
 def write_datasets(table, images):
     example = ROOT / "bin/examples/training_labels.py"
     subprocess.run([sys.executable, example, table, images, f"{table}-dataset"], check=True)
-    return COCO(f"{table}-dataset/coco.json")
+    dataset = Path(f"{table}-dataset")
+    coco = COCO(dataset / "coco.json")
+    for image in coco.imgs.values():
+        assert not (dataset / "images" / image["file_name"]).is_symlink()
+        upright = ImageOps.exif_transpose(Image.open(dataset / "images" / image["file_name"]))
+        assert upright.width == image["width"]
+        assert (dataset / "labels" / image["file_name"]).with_suffix(".txt").exists()
+    names = [category["name"] for category in coco.cats.values()]
+    assert (dataset / "classes.txt").read_text().splitlines() == names
+    return coco
 
 
 @pytest.mark.parametrize("seed", RECORDED_SEEDS[::2])
@@ -131,7 +140,7 @@ def test_two_tables_of_one_model_have_the_same_class_numbers():
         assert json.loads(pq.read_schema(part).metadata[b"dlc.labels"]) == ["apple", "plum"]
     for table in ["plums.parquet", "all"]:
         assert write_datasets(table, "photos").getCatIds(["plum"]) == [1]
-        [labels] = Path(f"{table}-dataset/labels").glob("*-02.txt")
+        labels = Path(f"{table}-dataset/labels/02.txt")
         assert labels.read_text() == "1 0.750000 0.625000 0.250000 0.250000\n"
 
 

@@ -18,6 +18,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail, ensure};
+use clap::error::ErrorKind::MissingSubcommand;
 use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, ModelsCommand, list_commands};
 use dlc_cli::launch::slurm::{self, Leader};
@@ -130,6 +131,11 @@ fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Err(error) if let Some(advice) = mistakes::explain(&error, &words) => {
             return fail(2, InvalidInput, &advice);
+        }
+        // The parser prints the help only without any argument, and `DLC_NODE` counts as one.
+        Err(error) if error.kind() == MissingSubcommand => {
+            eprint!("{}", Arguments::command().render_help());
+            return ExitCode::from(2);
         }
         Err(error) if parent::is_program() => {
             // A program, such as the Python package, has started this process. Keep only the first

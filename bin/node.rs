@@ -35,6 +35,9 @@ fn main() -> ExitCode {
     dlc_inference::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
     dlc_daemon::run_if_sandboxed();
+    dlc_client::jobs::decode_tables_with(|output, file| {
+        dlc_daemon::decode_part(output, file).map_err(|error| error.to_string())
+    });
     // Every member logs the audited requests of all clients, which would clutter each console.
     terminal::init_logging("info,audit=off");
     let mut arguments = parse_arguments::<NodeArguments>(env!("DLC_VERSION"));

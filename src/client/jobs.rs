@@ -26,7 +26,7 @@ use dlc_util::terminal::notice;
 
 pub use self::error::ResultsError;
 pub use self::last_rows::RowLimit;
-pub use self::parts::{find_model, find_writers};
+pub use self::parts::{PartDecoder, decode_tables_with, find_model, find_writers};
 pub use self::results::{IfIncomplete, JobResults, await_summary, results, rows_so_far};
 pub use self::rows::Rows;
 pub use self::thumbnails::{has_expired, local_thumbnail, thumbnail};
@@ -205,6 +205,9 @@ fn embed_labels(
         Some(encoder) if origin.may_be_exported() => {
             let head = dlc_import::zero_shot_head(origin, encoder, &labels)?;
             Ok(LabelSet { labels, head })
+        }
+        _ if !manifest.extras().is_empty() => {
+            Err(RegistryError::LabelsOfExtra(manifest.first_name().clone()).into())
         }
         _ => Err(RegistryError::NoZeroShot(manifest.first_name().clone()).into()),
     }

@@ -456,6 +456,12 @@ pub enum RegistryError {
          SigLIP model such as google/siglip-base-patch16-224"
     )]
     NoZeroShot(ModelName),
+    /// The first model of a job with `--also` has this name, and no text encoder.
+    #[error(
+        "--labels goes to the first model, and {0} does not support zero-shot labels: name a CLIP \
+         or SigLIP model first, and give {0} to --also"
+    )]
+    LabelsOfExtra(ModelName),
     /// The model to remove is neither in the cluster nor saved locally.
     #[error("there is no model {0} to remove: `models` lists them")]
     NothingToRemove(ModelName),
@@ -471,6 +477,7 @@ impl OperationError for RegistryError {
             | Self::Request { .. }
             | Self::ExtraModel { .. }
             | Self::Column(..)
+            | Self::LabelsOfExtra(..)
             | Self::NoZeroShot(..) => ErrorKind::InvalidInput,
             Self::NothingToRemove(..) => ErrorKind::NotFound,
             Self::Manifest(..) => ErrorKind::Internal,

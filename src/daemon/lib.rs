@@ -135,7 +135,7 @@ pub use self::disk::{DataDirectory, DiskError, IdentityError, Journal, LogDamage
 pub use self::machine::{MachineError, check_machine};
 pub use self::membership::introducer::start_introducer;
 pub use self::net::address::external_ip;
-pub use self::parts::run_if_sandboxed;
+pub use self::parts::{DecodeFailure, decode_part, run_if_sandboxed};
 pub use self::process::{Daemon, StartError, StopHandle, stop_on_signals};
 pub use self::start::{initial_address, open_directory, replace_identity, start};
 pub use self::supervisor::{ExitReason, ThreadError, ThreadFailure};

@@ -24,7 +24,7 @@ pub(crate) mod reading;
 mod uploader;
 mod writer_threads;
 
-pub use self::decoder::run_if_sandboxed;
+pub use self::decoder::{DecodeFailure, decode as decode_part, run_if_sandboxed};
 pub(crate) use self::inspection_threads::InspectionThreads;
 pub(crate) use self::part_threads::PartThreads;
 pub(crate) use self::writer_threads::WriterThreads;

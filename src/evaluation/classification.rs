@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use dlc_model::postprocess::class_names::ClassNames;
 use dlc_model::postprocess::classification;
 use dlc_protocol::metrics::accuracy::is_meaningful;
 use dlc_source::{Labels, Root};
@@ -30,11 +31,12 @@ pub fn evaluate<J: EndedJob>(
     if !summary.output.kind.is_classifier() {
         return Ok(None);
     }
+    let names = ClassNames::new(summary.classes.labels());
     let mut evaluator = Evaluator::new(MISTAKES_MAX);
     job.for_each_row("evaluate", |row| {
         if let Some(truth) = row.truth.as_ref().filter(|truth| !truth.trim().is_empty()) {
             let best = classification::prediction(&row.outcome).ok().flatten();
-            evaluator.add(row.image(), truth, prediction(best.as_ref()))?;
+            evaluator.add(row.image(), names.translate(truth), prediction(best.as_ref()))?;
         }
         Ok(())
     })?;
@@ -73,9 +75,9 @@ fn prediction(best: Option<&classification::Prediction>) -> Prediction<'_> {
 
 /// Returns the true labels that are not among the model's `classes`, in sorted order.
 pub fn unknown_labels<'a>(evaluation: &'a Evaluation, classes: &Classes) -> Vec<&'a str> {
-    let is_known = classification::can_predict(classes.labels());
+    let names = ClassNames::new(classes.labels());
     let labels = evaluation.classes.iter().map(|class| class.label.as_str());
-    labels.filter(|label| !is_known(label)).collect()
+    labels.filter(|label| names.find(label).is_none()).collect()
 }
 
 /// Returns the accuracy, unless the model lacks most of the true classes.
@@ -148,7 +150,8 @@ pub fn warnings(summary: &RowsSummary, evaluation: &Evaluation) -> Vec<String> {
     if !unknown.is_empty() {
         let list = list_labels(&unknown, summary.classes.labels());
         warnings.push(format!(
-            "{}: {list}. Labels must match exactly, so these images count as wrong.",
+            "{}: {list}. These images count as wrong. Rename their directories, or give them \
+             the model's labels in a labels.csv.",
             summary.describe_lack(unknown.len())
         ));
     }

@@ -9,6 +9,7 @@ pub mod findings;
 mod gallery;
 mod matching;
 mod pairing;
+mod pitfalls;
 mod precision;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ pub use self::gallery::{BoxKind, DrawnBox, DrawnImage, Gallery};
 pub use self::matching::Rectangle;
 use self::matching::{AREA_RANGES, TrueBox};
 use self::pairing::{Pair, Pairing};
+pub use self::pitfalls::Pitfalls;
 use self::precision::{ClassAccumulator, Precisions, ScoredBox};
 use crate::job::{EndedJob, EvaluationError};
 use crate::summary::RowsSummary;
@@ -117,6 +119,8 @@ pub struct Comparison {
     /// The problems in matching the job's rows with the annotations, such as images without a row,
     /// or labels that the annotations lack.
     pub mismatches: Mismatches,
+    /// The images whose boxes the metric misjudges.
+    pub pitfalls: Pitfalls,
     /// The images with the most mistakes.
     pub gallery: Gallery,
 }
@@ -221,6 +225,7 @@ struct Evaluator<'a> {
     classes: Vec<ClassAccumulator>,
     detections: u64,
     mismatches: Mismatches,
+    pitfalls: Pitfalls,
     gallery: Gallery,
 }
 
@@ -234,6 +239,7 @@ impl<'a> Evaluator<'a> {
             classes: vec![ClassAccumulator::default(); annotations.classes.len()],
             detections: 0,
             mismatches: Mismatches::default(),
+            pitfalls: Pitfalls::default(),
             gallery: Gallery::default(),
         }
     }
@@ -257,6 +263,7 @@ impl<'a> Evaluator<'a> {
         if image.size.is_some_and(|annotated| annotated != size) {
             self.mismatches.resized.add(file);
         }
+        self.pitfalls.add(image, detections);
         let mut drawn = DrawnImage::new(input, detections, self.drawn_confidence_min);
         drawn.compare(&image.boxes, self.annotations);
         self.gallery.offer(drawn);
@@ -306,6 +313,7 @@ impl<'a> Evaluator<'a> {
             metrics: Metrics::new(&by_area),
             classes,
             mismatches: self.mismatches,
+            pitfalls: self.pitfalls,
             gallery: self.gallery,
         }
     }

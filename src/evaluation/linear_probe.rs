@@ -6,7 +6,7 @@
 mod copies;
 mod examples;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_protocol::results::RowImage;
@@ -36,10 +36,21 @@ pub struct Validation {
     pub(crate) has_test_split: bool,
     /// The number of evaluated images whose head was trained on a copy of them.
     pub(crate) leaked: u64,
-    /// The images of all splits whose labels are probably wrong, most confident prediction first.
+    /// The images that have a copy with another label. The copies of an image follow each other.
+    pub conflicts: Vec<Conflict>,
+    /// The other images of all splits whose labels are probably wrong, most confident prediction first.
     pub suspects: Vec<Mistake>,
     /// The other misclassified images, in the same order.
     pub(crate) other_mistakes: Vec<Mistake>,
+}
+
+/// An image that has a copy with another label, so that one of the two labels is wrong.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conflict {
+    /// The image's name in the dataset.
+    pub file: String,
+    /// The image's own label.
+    pub truth: String,
 }
 
 impl Validation {
@@ -88,10 +99,24 @@ pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
     } else {
         cross_validation
     };
+    let conflicts = find_conflicts(&examples.images, &originals);
+    let conflicting = BTreeSet::from_iter(conflicts.iter().map(|conflict| &conflict.file));
     for mistakes in [&mut suspects, &mut other_mistakes] {
+        mistakes.retain(|mistake| !conflicting.contains(&mistake.image.file));
         mistakes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
     }
-    Ok(Validation { evaluation, has_test_split, leaked, suspects, other_mistakes })
+    Ok(Validation { evaluation, has_test_split, leaked, conflicts, suspects, other_mistakes })
+}
+
+/// Returns the images that have a copy with another label, grouped by their `originals`.
+fn find_conflicts(images: &[Example], originals: &[usize]) -> Vec<Conflict> {
+    let mut groups: BTreeMap<usize, Vec<&Example>> = BTreeMap::new();
+    for (image, original) in images.iter().zip(originals) {
+        groups.entry(*original).or_default().push(image);
+    }
+    groups.retain(|_, copies| copies.iter().any(|copy| copy.truth != copies[0].truth));
+    let conflict = |copy: &Example| Conflict { file: copy.file.clone(), truth: copy.truth.clone() };
+    groups.into_values().flatten().map(conflict).collect()
 }
 
 /// Fits a head for each fold, and evaluates it on the held-out images.
@@ -269,6 +294,22 @@ mod tests {
         let one_image_per_class = validate_copies(1, &["train"; 5]);
         assert_eq!(one_image_per_class.leaked, 10);
         assert_eq!(one_image_per_class.evaluation.accuracy(), 1.0);
+    }
+
+    #[test]
+    fn copies_with_different_labels_are_always_listed() {
+        assert_eq!(validate_copies(20, &["train"; 3]).conflicts, []);
+        let mut random = Rng::new(5);
+        let mut images = Vec::new();
+        for number in 0..40 {
+            let embedding = Vec::from_iter((0..COLUMNS).map(|_| random.next_f32()));
+            let truth = (number % 2).to_string();
+            images.push(Example { file: format!("{truth}/{number}"), truth, embedding });
+        }
+        images[7].embedding = images[4].embedding.clone();
+        let validation = validate(&Examples::new("pets", images, &Default::default()).unwrap());
+        let conflicts = validation.unwrap().conflicts.into_iter().map(|conflict| conflict.file);
+        assert_eq!(Vec::from_iter(conflicts), ["0/4", "1/7"]);
     }
 
     #[test]

@@ -107,6 +107,21 @@ fn everything_but_a_true_class_is_wrong_in_the_last_column() {
 }
 
 #[test]
+fn the_directories_of_imagenet_get_an_accuracy() {
+    let labels = ["tench, Tinca tinca", "goldfish, Carassius auratus"];
+    for [tench, goldfish] in [["n01440764", "n01443537"], ["tench", "goldfish"]] {
+        let mut rows = vec![row(tench, labels[0]), row(goldfish, labels[1]), row(tench, labels[1])];
+        let summary = RowsSummary { classes: Classes::Recorded(strings(&labels)), ..summary(3) };
+        let evaluation = evaluate(&mut rows, &summary).unwrap().unwrap();
+        assert_eq!(crate::classification::accuracy(&summary, &evaluation), Some(2.0 / 3.0));
+        let counted = classification::accuracy(&summary.output, &rows, &strings(&labels));
+        assert_eq!(counted.ratio(), Some(2.0 / 3.0));
+        let is_wrong = |row: Row| Tile::new(row, &summary.output).correction().is_some();
+        assert_eq!(Vec::from_iter(rows.into_iter().map(is_wrong)), [false, false, true]);
+    }
+}
+
+#[test]
 fn only_the_most_confident_mistakes_are_kept() {
     let mut evaluator = Evaluator::new(3);
     for number in 0..1000 {

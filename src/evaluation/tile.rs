@@ -6,6 +6,7 @@ mod captions;
 mod figure;
 mod neighbors;
 
+use dlc_model::postprocess::class_names::ClassNames;
 use dlc_model::postprocess::classification::{self, Prediction};
 use dlc_model::postprocess::{self, detection, maps};
 use dlc_protocol::job::OutputSpec;
@@ -83,6 +84,12 @@ impl Tile {
         Tile::showing(image.clone(), Content::Values(lines))
     }
 
+    /// Shows an image with only the label that it has in the dataset.
+    pub(crate) fn of_example(file: &str, label: &str) -> Tile {
+        let lines = vec![Line::new("labelled", label.into())];
+        Tile::showing(RowImage::of_dataset(file), Content::Values(lines))
+    }
+
     pub(crate) fn of_detections(drawn: &DrawnImage) -> Tile {
         Tile::showing(drawn.input.clone(), Content::Detections(drawn.clone()))
     }
@@ -117,6 +124,13 @@ impl Tile {
         }
     }
 
+    /// Returns the true label, if the best label is wrong.
+    pub fn correction(&self) -> Option<&str> {
+        let Content::Labels { ranking, truth: Some(truth) } = &self.content else { return None };
+        let (best, _) = ranking.first()?;
+        (truth != best).then_some(truth)
+    }
+
     /// Paints the row's segmentation, matte or depth map, if any, on its JPEG `thumbnail`.
     pub fn paint(&self, thumbnail: Vec<u8>) -> Vec<u8> {
         match &self.content {
@@ -144,7 +158,9 @@ impl Content {
                     ranking.extend(classification::prediction(&row.outcome)?);
                 }
                 ranking.truncate(LABELS_MAX);
+                let names = ClassNames::new(ranking.iter().map(|(label, _)| label));
                 let truth = row.truth.filter(|truth| !truth.trim().is_empty());
+                let truth = truth.map(|truth| names.translate(&truth).into());
                 Content::Labels { ranking, truth }
             }
             OutputKind::Detection => {

@@ -27,8 +27,8 @@ const JOBS_MAX: usize = 8;
 /// [`IDLE_FACTOR`] times as long as the read took.
 const FRESH_TIME_MIN: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 10;
-/// The longer side of a thumbnail, in pixels.
-const IMAGE_SIDE: u32 = 400;
+/// The longer side of a thumbnail, in pixels. A click enlarges it.
+const IMAGE_SIDE: u32 = 640;
 /// The number of images that are read and decoded at once.
 const DECODERS: usize = 3;
 

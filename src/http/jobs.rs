@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use dlc_client::jobs::request::{JobRequest, PATH_BYTES_MAX, TableOptionError};
+use dlc_client::jobs::request::{JobRequest, OptionError, PATH_BYTES_MAX};
 use dlc_client::jobs::{self, IfIncomplete, JobResults, stages};
 use dlc_client::{Client, ClientError, ask, registry};
 use dlc_model::postprocess::parse_threshold;
@@ -65,7 +65,7 @@ enum JobsError {
     #[error(transparent)]
     Scheme(#[from] SchemeError),
     #[error(transparent)]
-    TableOption(TableOptionError),
+    Options(OptionError),
     #[error("the Idempotency-Key header is empty: use a unique text, such as a UUID")]
     EmptyKey,
     #[error("below must be a number from 0 to 1")]
@@ -83,11 +83,11 @@ enum JobsError {
     Layout(#[from] TableError),
 }
 
-impl From<TableOptionError> for JobsError {
-    fn from(error: TableOptionError) -> JobsError {
+impl From<OptionError> for JobsError {
+    fn from(error: OptionError) -> JobsError {
         match error {
-            TableOptionError::NeedsTable(_) => JobsError::MissingOut,
-            other => JobsError::TableOption(other),
+            OptionError::NeedsTable(_) => JobsError::MissingOut,
+            other => JobsError::Options(other),
         }
     }
 }
@@ -158,7 +158,8 @@ impl JobRoute {
 fn gallery_filter(request: &Request) -> Result<Filter, JobsError> {
     let below = request.parameter("below").map(parse_threshold).transpose();
     let below = below.map_err(|_| JobsError::InvalidBelow)?;
-    Ok(Filter { label: request.parameter("label").map(Into::into), below })
+    let label = request.parameter("label").map(Into::into);
+    Ok(Filter { label, below, wants_mistakes: request.parameter("mistakes").is_some() })
 }
 
 fn if_incomplete(request: &Request) -> Result<IfIncomplete, JobsError> {
@@ -222,7 +223,7 @@ fn parse_request(mut fields: Map<String, Value>) -> Result<JobRequest, JobsError
     fields.retain(|_, value| !value.is_null());
     fields.iter().try_for_each(|(name, value)| check_field(name, value))?;
     let mut request = JobRequest::deserialize(fields)?;
-    request.check_table_options()?;
+    request.check_options()?;
     check_scheme(&request.dataset)?;
     if !(1..=PATH_BYTES_MAX).contains(&request.dataset.len()) {
         return Err(JobsError::InvalidDataset);

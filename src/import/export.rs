@@ -11,6 +11,7 @@
 //! | [`checkpoint`] | downloads and checks the model's files, without Python |
 //! | [`shipped`] | gives a popular model a graph that was exported in advance, without Python |
 //! | [`python`] | finds an interpreter, and runs the exporter in it |
+//! | [`limits`] | bounds the exporter's memory and CPU time |
 //! | [`confinement`] | decides which files and variables the exporter gets in its sandbox |
 //! | [`environment`] | creates an environment if no interpreter has the packages |
 //! | [`description`] | turns what the exporter has measured into a manifest |
@@ -29,6 +30,7 @@ mod confinement;
 mod description;
 mod environment;
 mod error;
+mod limits;
 pub(crate) mod onnx_download;
 mod python;
 mod shipped;
@@ -55,6 +57,7 @@ pub(crate) use self::cache::record_use;
 use self::checkpoint::Checkpoint;
 use self::description::Description;
 pub use self::error::ExportError;
+use self::shipped::{NeedsPython, ShippedCheckpoint};
 pub use self::shipped::{ShippedModel, shipped_models};
 use crate::file_names::{MODULE_FILE, ONNX_FILES};
 use crate::hub::Repository;
@@ -284,9 +287,9 @@ impl Export {
         // The untrusted exporter can write to `scratch`, so the copies need their own directory.
         let copies_directory = tempfile::tempdir_in(out).map_err(ExportError::io(out))?;
         let copies = WeightsCache::new(Some(copies_directory.path().into()));
-        let verified = match self.bind_shipped_graph(checkpoint, scratch.path(), &copies)? {
-            Some(verified) => verified,
-            None => self.run_exporter(checkpoint, scratch.path(), &copies)?,
+        let verified = match shipped::find(checkpoint)? {
+            Ok(shipped) => self.bind_shipped_graph(&shipped, scratch.path(), &copies)?,
+            Err(reason) => self.run_exporter(checkpoint, &reason, scratch.path(), &copies)?,
         };
         let identity = checkpoint.identity()?;
         checkpoint.check_unchanged()?;
@@ -315,30 +318,30 @@ impl Export {
     }
 
     /// Puts the checkpoint's weights into an ONNX graph that ships with dlc, which needs no Python.
-    /// Returns `None` if no such graph fits the checkpoint.
     fn bind_shipped_graph(
         &self,
-        checkpoint: &Checkpoint,
+        shipped: &ShippedCheckpoint,
         scratch: &Path,
         copies: &WeightsCache,
-    ) -> Result<Option<VerifiedModel>, ExportError> {
-        let Some(shipped) = shipped::find(checkpoint)? else { return Ok(None) };
-        Ok(Some(VerifiedModel {
+    ) -> Result<VerifiedModel, ExportError> {
+        Ok(VerifiedModel {
             model: shipped.bind(&scratch.join("model.onnx"), copies, &self.revision)?,
             verdict: shipped.describe_verification(self.commit.as_ref()),
             preprocessing: shipped.description().brief().into(),
             differs_from_python: shipped.description().differs_from_python(),
             is_new: true,
-        }))
+        })
     }
 
     fn run_exporter(
         &self,
         checkpoint: &Checkpoint,
+        reason: &NeedsPython,
         scratch: &Path,
         copies: &WeightsCache,
     ) -> Result<VerifiedModel, ExportError> {
         let name = &self.display_name;
+        reason.announce(name);
         let mut clock = StepClock::new(format!("exporting {name}"), EXPORT_STEPS);
         python::run(python::Task::Export, name, checkpoint, scratch, &mut clock)?;
         clock.begin("verifying the export");

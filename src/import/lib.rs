@@ -55,6 +55,6 @@ pub use self::hub::address::AddressError;
 pub use self::hub::{DownloadError, HubError, Repository};
 pub use self::prepare::PrepareError;
 pub use self::resolve::{
-    ImportError, ImportedModel, embed_texts, hub_repository, resolve, resolve_snapshot,
-    zero_shot_head,
+    ImportError, ImportedModel, embed_texts, embed_texts_from_directory, embed_texts_from_hub,
+    hub_repository, resolve, resolve_snapshot, zero_shot_head,
 };

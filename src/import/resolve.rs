@@ -248,26 +248,54 @@ pub fn zero_shot_head(
 }
 
 /// Returns a unit vector for each text, from the text tower of the repository or the directory
-/// `name`. The texts get no prompt. If there is a `digest`, the directory must still have it.
+/// that a user has given as `name`. The texts get no prompt.
 ///
 /// The calling program must start with [`dlc_inference::run_if_sandboxed`].
 ///
 /// # Errors
-/// The model is missing, has changed, has no text tower, or cannot be run.
-pub fn embed_texts(
-    name: &str,
+/// The model is missing, has no text tower, or cannot be run.
+pub fn embed_texts(name: &str, texts: &[String]) -> Result<Vec<Vec<f32>>, ImportError> {
+    if let Some(repository) = hub_repository(name) {
+        return embed_with_repository(name, repository, texts);
+    }
+    check_address(name)?;
+    if !Path::new(name).is_dir() {
+        return Err(ImportError::NoCheckpoint(name.into()));
+    }
+    embed_texts_from_directory(name, None, texts)
+}
+
+/// Works like [`embed_texts`], but `path` is never a repository. If there is a `digest`, the
+/// directory must still have it.
+///
+/// # Errors
+/// As for [`embed_texts`], or the model has changed.
+pub fn embed_texts_from_directory(
+    path: &str,
     digest: Option<&str>,
     texts: &[String],
 ) -> Result<Vec<Vec<f32>>, ImportError> {
+    let absolute = std::path::absolute(path).map_err(|error| ImportError::io(path, error))?;
+    export::text::of_directory(&absolute, digest, texts)
+        .map_err(|cause| ImportError::embed(path, cause))
+}
+
+/// Works like [`embed_texts`], but `name` is never a directory.
+///
+/// # Errors
+/// As for [`embed_texts`].
+pub fn embed_texts_from_hub(name: &str, texts: &[String]) -> Result<Vec<Vec<f32>>, ImportError> {
+    let repository =
+        Repository::parse(name).ok_or_else(|| ImportError::NoCheckpoint(name.into()))?;
+    embed_with_repository(name, repository, texts)
+}
+
+fn embed_with_repository(
+    name: &str,
+    repository: Repository,
+    texts: &[String],
+) -> Result<Vec<Vec<f32>>, ImportError> {
     let failed = |cause| ImportError::embed(name, cause);
-    let Some(repository) = hub_repository(name) else {
-        check_address(name)?;
-        if digest.is_none() && !Path::new(name).is_dir() {
-            return Err(ImportError::NoCheckpoint(name.into()));
-        }
-        let path = std::path::absolute(name).map_err(|error| ImportError::io(name, error))?;
-        return export::text::of_directory(&path, digest, texts).map_err(failed);
-    };
     if repository.file().is_some() {
         return Err(failed(ExportError::NoTextTower));
     }

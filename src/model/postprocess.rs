@@ -4,6 +4,7 @@
 //! a kind, follow "Add a task" in `src/README.md`.
 
 mod budget;
+pub mod class_names;
 pub mod classification;
 pub mod detection;
 pub mod embedding;

@@ -15,6 +15,7 @@ mod inputs;
 mod job;
 pub(crate) mod latency;
 mod listing;
+mod pace;
 mod prefixes;
 mod rows;
 mod snapshot;

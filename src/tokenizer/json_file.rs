@@ -69,18 +69,6 @@ pub(crate) fn check(files: &Files, class: Class) -> Result<(), TokenizerError> {
     files.get(JSON_FILE).map_or(Ok(()), |content| parse::<IgnoredAny>(content, class).map(drop))
 }
 
-/// Runs the rules and the template of `tokenizer.json` on `texts`, without its vocabulary. Only the
-/// time and the memory matter, because transformers may know rules that this crate does not.
-pub(crate) fn try_rules(files: &Files, texts: &[String]) -> Result<(), TokenizerError> {
-    let Some(content) = files.get(JSON_FILE) else { return Ok(()) };
-    let mut rules = parse::<IgnoredAny>(content, Class::Generic)?.head;
-    rules.insert("model".into(), json!({"type": "BPE", "vocab": {}, "merges": []}));
-    if let Ok(tokenizer) = Value::from(rules).to_string().parse::<Tokenizer>() {
-        texts.iter().for_each(|text| drop(tokenizer.encode(text.as_str(), true)));
-    }
-    Ok(())
-}
-
 fn damaged(reason: impl ToString) -> TokenizerError {
     invalid(JSON_FILE, reason)
 }

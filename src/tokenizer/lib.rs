@@ -27,7 +27,7 @@ use dlc_sandbox::SandboxError;
 use serde::{Deserialize, Serialize};
 
 use self::classes::Class;
-pub use self::process::{WORKLOAD, check, serve, tokenize};
+pub use self::process::{WORKLOAD, serve, tokenize};
 use self::settings::Settings;
 
 const JSON_FILE: &str = "tokenizer.json";

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     FILES, Files, JSON_FILE, Request, SENTENCEPIECE_FILE, SETTINGS_FILE, TokenizerError, encode,
-    invalid, json_file,
+    invalid,
 };
 
 /// The name of the sandbox workload that [`serve`] implements.
@@ -28,16 +28,9 @@ const TIME_PER_BYTE: Duration = Duration::from_micros(50);
 
 #[derive(Serialize, Deserialize)]
 struct Header {
-    task: Task,
+    request: Request,
     /// The name and the size in bytes of each file that follows.
     files: Vec<(String, usize)>,
-}
-
-#[derive(Serialize, Deserialize)]
-enum Task {
-    Tokenize(Request),
-    /// The texts of [`check`].
-    Check(Vec<String>),
 }
 
 /// Returns the token ids of each text of `request`, with the tokenizer in `files`. The calling
@@ -46,7 +39,7 @@ enum Task {
 /// # Errors
 /// dlc cannot reproduce the tokenizer, a file is invalid, or it exceeds a limit on time or memory.
 pub fn tokenize(files: &Files, request: &Request) -> Result<Vec<Vec<u32>>, TokenizerError> {
-    let response = send(files, Task::Tokenize(request.clone()))?;
+    let response = send(files, request.clone())?;
     let tokens: Vec<Vec<u32>> =
         json::parse(&response, JsonKind::Embeddings).or(Err(SandboxError::MalformedMessage))?;
     if tokens.len() != request.texts.len()
@@ -57,21 +50,9 @@ pub fn tokenize(files: &Files, request: &Request) -> Result<Vec<Vec<u32>>, Token
     Ok(tokens)
 }
 
-/// Applies the rules of `tokenizer.json`, whatever the tokenizer's class, to `texts`. A caller does
-/// that before it lets a program without limits use the tokenizer.
-///
-/// # Errors
-/// The rules exceed a limit on time or memory.
-pub fn check(files: &Files, texts: &[String]) -> Result<(), TokenizerError> {
-    if !files.contains_key(JSON_FILE) {
-        return Ok(());
-    }
-    send(files, Task::Check(texts.into())).map(drop)
-}
-
-fn send(files: &Files, task: Task) -> Result<Vec<u8>, TokenizerError> {
+fn send(files: &Files, request: Request) -> Result<Vec<u8>, TokenizerError> {
     let sizes = files.iter().map(|(name, content)| (name.to_string(), content.len()));
-    let header = Header { task, files: sizes.collect() };
+    let header = Header { request, files: sizes.collect() };
     let header = serde_json::to_vec(&header).expect("plain values serialize to JSON");
     let mut parts = vec![&header[..], b"\n"];
     parts.extend(files.values().map(|content| &content[..]));
@@ -98,20 +79,14 @@ pub fn serve() -> io::Result<()> {
 }
 
 fn respond(message: &[u8]) -> Result<Vec<u8>, TokenizerError> {
-    let (task, files) = split(message).ok_or(SandboxError::MalformedMessage)?;
-    let (Task::Tokenize(Request { texts, .. }) | Task::Check(texts)) = &task;
-    let bytes: usize = texts.iter().map(String::len).sum();
+    let (request, files) = split(message).ok_or(SandboxError::MalformedMessage)?;
+    let bytes: usize = request.texts.iter().map(String::len).sum();
     let _limit = TimeLimit::of_process(LOAD_TIME + TIME_PER_BYTE.mul_f64(bytes as f64))?;
-    match &task {
-        Task::Tokenize(request) => {
-            let tokens = encode(&files, request)?;
-            Ok(serde_json::to_vec(&tokens).expect("plain values serialize to JSON"))
-        }
-        Task::Check(texts) => json_file::try_rules(&files, texts).map(|()| Vec::new()),
-    }
+    let tokens = encode(&files, &request)?;
+    Ok(serde_json::to_vec(&tokens).expect("plain values serialize to JSON"))
 }
 
-fn split(message: &[u8]) -> Option<(Task, Files<'_>)> {
+fn split(message: &[u8]) -> Option<(Request, Files<'_>)> {
     let end = message.iter().position(|byte| *byte == b'\n')?;
     let header: Header = serde_json::from_slice(&message[..end]).ok()?;
     let mut rest = &message[end + 1..];
@@ -120,5 +95,5 @@ fn split(message: &[u8]) -> Option<(Task, Files<'_>)> {
         let name = FILES.into_iter().find(|known| *known == name)?;
         files.insert(name, rest.split_off(..bytes)?.into());
     }
-    Some((header.task, files))
+    Some((header.request, files))
 }

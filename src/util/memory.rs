@@ -49,7 +49,11 @@ fn available_under(root: &Path) -> Option<u64> {
 
 /// Parses the number that follows `prefix` on the first matching line of `file`.
 fn read_number(file: &Path, prefix: &str) -> Option<u64> {
-    let text = std::fs::read_to_string(file).ok()?;
+    find_number(&std::fs::read_to_string(file).ok()?, prefix)
+}
+
+/// Parses the number that follows `prefix` on the first matching line of `text`.
+pub(crate) fn find_number(text: &str, prefix: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(prefix))?;
     rest.split_whitespace().next()?.parse().ok()
 }

@@ -1,17 +1,30 @@
 //! Child processes that end with their parent, and the exit of a process that has loaded native
 //! libraries.
 
-use std::io;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus};
+use std::time::Duration;
+use std::{fs, io};
 
+use rustix::param::clock_ticks_per_second;
 use rustix::process::{self, Pid, Signal};
 
+use crate::memory::find_number;
 use crate::signals;
 
 /// A child in its own process group. Dropping it kills the group, and the kernel kills the child
 /// when the thread that has started it ends, even if the parent dies of `kill -9`.
 pub struct TiedChild(Child);
+
+/// What a process uses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// Its memory, also in swap space. Mapped files and memory that is only reserved do not count.
+    pub memory_bytes: u64,
+    /// The CPU time of all its threads so far.
+    pub cpu_time: Duration,
+}
 
 impl TiedChild {
     /// Starts `command` in a new process group, which Ctrl-C at the terminal does not reach.
@@ -42,6 +55,21 @@ impl TiedChild {
     /// Fails if the system call does.
     pub fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
         self.0.try_wait()
+    }
+
+    /// Returns what the child uses, without its own children. That is nothing once it has ended.
+    pub fn usage(&self) -> Usage {
+        let directory = PathBuf::from(format!("/proc/{}", self.0.id()));
+        let status = fs::read_to_string(directory.join("status")).unwrap_or_default();
+        let kibibytes = ["RssAnon:", "RssShmem:", "VmSwap:"].map(|name| find_number(&status, name));
+        let stat = fs::read_to_string(directory.join("stat")).unwrap_or_default();
+        // The fields `utime` and `stime` are the 12th and the 13th after the name: see proc_pid_stat(5).
+        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+        let ticks: u64 = fields.skip(11).take(2).flat_map(str::parse::<u64>).sum();
+        Usage {
+            memory_bytes: kibibytes.into_iter().flatten().sum::<u64>() << 10,
+            cpu_time: Duration::from_secs_f64(ticks as f64 / clock_ticks_per_second() as f64),
+        }
     }
 
     /// Blocks until the child has ended, and returns its exit status.

@@ -17,10 +17,6 @@ use crate::error::{Bomb, Unsupported, WeightsError};
 const MEMBERS_MAX: u64 = 100_000;
 /// The most bytes of the central directory, which bounds the memory for the members' names.
 const DIRECTORY_BYTES_MAX: u64 = 16 << 20;
-/// Data is a zip bomb if it expands by more than this factor, to more than [`BOMB_BYTES_MIN`].
-/// Trained weights expand by a factor of 1 to 3.
-const EXPANSION_MAX: u64 = 32;
-const BOMB_BYTES_MIN: u64 = 16 << 20;
 /// The size of the end of central directory record, without a comment.
 const END_BYTES: u64 = 22;
 /// The flags of encrypted and of patched members.
@@ -39,20 +35,17 @@ struct Member {
     name: Vec<u8>,
     header_offset: u64,
     data: Range<u64>,
-    expanded_bytes: u64,
     /// Whether the member is an uncompressed and unencrypted file.
     is_plain: bool,
 }
 
 impl Archive {
-    /// Reads the archive's directory. Bombs are reported first, so that an unsupported member
-    /// cannot get a bomb past us to the exporter.
+    /// Reads the archive's directory.
     pub(crate) fn open(file: File) -> Result<Archive, WeightsError> {
         let mut buffer = vec![0; rawzip::RECOMMENDED_BUFFER_SIZE];
         let zip = ZipArchive::from_file(file.try_clone()?, &mut buffer).map_err(zip_error)?;
         let members = list_members(&zip, &mut buffer)?;
         check_overlap(&members, zip.directory_offset())?;
-        check_expansion(&members)?;
         if !has_one_directory(&file, &zip)? || members.first().is_none_or(Member::is_displaced) {
             return Err(Unsupported::Archive("data outside its members").into());
         }
@@ -87,13 +80,9 @@ impl Member {
         if is_plain && expanded_bytes != end - start {
             return Err(WeightsError::Damaged);
         }
-        // No compressor doubles its input, so this member understates its size, as a bomb may.
-        if (end - start) / 2 > expanded_bytes.saturating_add(256) {
-            return Err(WeightsError::Damaged);
-        }
         let name = header.file_path().as_ref().to_vec();
         let header_offset = header.local_header_offset();
-        Ok(Member { name, header_offset, data: start..end, expanded_bytes, is_plain })
+        Ok(Member { name, header_offset, data: start..end, is_plain })
     }
 
     /// Tells whether the file has something before this member.
@@ -130,33 +119,10 @@ fn check_overlap(members: &[Member], directory_offset: u64) -> Result<(), Weight
     extents.sort_unstable_by_key(|extent| extent.start);
     let mut covered = 0;
     for extent in extents {
-        if extent.end > directory_offset {
+        if extent.start < covered || extent.end > directory_offset {
             return Err(WeightsError::Damaged);
         }
-        if extent.start < covered {
-            return Err(Bomb::Overlap.into());
-        }
         covered = extent.end;
-    }
-    Ok(())
-}
-
-/// Checks each compressed member, and also their sum, because a bomb can have many small members.
-fn check_expansion(members: &[Member]) -> Result<(), Bomb> {
-    let mut stored_total = 0u64;
-    let mut expanded_total = 0u64;
-    for member in members.iter().filter(|member| !member.is_plain) {
-        let stored = member.data.end - member.data.start;
-        check_ratio(stored, member.expanded_bytes)?;
-        stored_total = stored_total.saturating_add(stored);
-        expanded_total = expanded_total.saturating_add(member.expanded_bytes);
-    }
-    check_ratio(stored_total, expanded_total)
-}
-
-fn check_ratio(stored_bytes: u64, expanded_bytes: u64) -> Result<(), Bomb> {
-    if expanded_bytes > stored_bytes.saturating_mul(EXPANSION_MAX).max(BOMB_BYTES_MIN) {
-        return Err(Bomb::Expansion(expanded_bytes));
     }
     Ok(())
 }

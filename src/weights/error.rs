@@ -7,8 +7,8 @@ use thiserror::Error;
 /// Why a weight file or a tensor cannot be read. The message completes "FILE is invalid (…)".
 #[derive(Debug, Error)]
 pub enum WeightsError {
-    /// The file may be valid, but only PyTorch can tell what it holds. This is the only error
-    /// after which the file should go to the confined exporter.
+    /// The file may be valid, but only PyTorch can tell what it holds. The other errors show
+    /// that the confined exporter would be of no use either.
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     /// The file cannot be opened or read.
@@ -45,14 +45,8 @@ pub enum WeightsError {
 /// The limit that a hostile file exceeds.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum Bomb {
-    /// Compressed members have this declared size in bytes, which is out of all proportion.
-    #[error("it is a zip bomb, which would expand to {} MB", .0 / 1_000_000)]
-    Expansion(u64),
-    /// Several members use the same bytes of the archive.
-    #[error("it is a zip bomb, whose members overlap")]
-    Overlap,
     /// The archive's directory has too many members, or too many bytes of names.
-    #[error("it is a zip bomb, whose list of members is far longer than weights need")]
+    #[error("its list of members is far longer than weights need")]
     Members,
     /// The pickle has too many bytes or opcodes.
     #[error("its pickle is far larger than a list of weights needs")]

@@ -285,6 +285,57 @@ fn the_dashboard_that_is_opened_after_a_failover_has_it_in_its_chart() {
     assert!(page.console.is_empty(), "{:?}", page.console);
 }
 
+/// JavaScript that tests whether the line of each running job ends in the upper half of the chart.
+const RUNNING_JOBS_ARE_HIGH: &str = "
+[...document.querySelectorAll('.job[data-job]')].map(({ dataset }) => {
+    const line = rates.querySelector(`[data-job='${dataset.job}']`);
+    const y = line?.getPointAtLength(line.getTotalLength()).y;
+    return y > 0 && y < rates.clientHeight / 2;
+}).join() === 'true,true'";
+
+#[test]
+fn the_pages_suit_a_fast_job_that_a_slow_job_holds_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    if write_digits(&dir.join("digits"), Split::Test, 5_000).is_none() {
+        return;
+    }
+    let mut cluster = Cluster::new(dir);
+    let digits = dir.join("digits").display().to_string();
+    cluster.start_with("n1", &["--join", "--http", "127.0.0.1:0", "--share", &digits]).unwrap();
+    cluster.wait_for_members(1);
+    let (addr, token) = address_and_token(dir, "n1");
+    let Some(mut page) = Browser::open(&format!("http://{addr}/#token={token}"), 1280) else {
+        return test_support::skipped("chromium is not installed");
+    };
+    // The fast job runs alone first, and so leaves a far higher rate in the chart.
+    cluster.ok("n1", &["infer", "lenet", &digits, "1"]);
+    cluster.ok("n1", &["wait", "0"]);
+    cluster.ok("n1", &["infer", "resnet50", &digits, "5"]);
+    cluster.ok("n1", &["infer", "lenet", &digits, "5"]);
+    page.wait_for("jobs.innerText.includes('held to the rate of job 1')");
+    page.wait_for(RUNNING_JOBS_ARE_HIGH);
+    page.wait_for("rates.querySelector('.band')?.getBBox().width > 0");
+    for event in ["job 0 (lenet) has completed", "job 1 (resnet50) was submitted"] {
+        page.wait_for(&format!("events.innerText.includes('{event}')"));
+    }
+    let jobs = cluster.json("n1", &["status"])["jobs"].take();
+    assert!(jobs[2]["eta_s"].is_null() && jobs[1]["held_back_by"].is_null(), "{jobs}");
+
+    page.click("[data-job='2'] a");
+    page.wait_for("document.body.innerText.includes('dlc weight 2 W')");
+    page.wait_for("document.body.innerText.includes('Limited by fairness')");
+    assert_eq!(page.evaluate("nodes.scrollWidth > nodes.clientWidth"), false);
+    page.wait_for("!!document.querySelector('.picture [src]')");
+    page.evaluate("live.checked = false");
+    let is_enlarged = "document.querySelector('.picture').clientHeight === innerHeight";
+    for expected in [true, false] {
+        page.click(".picture");
+        assert_eq!(page.evaluate(is_enlarged), expected);
+    }
+    assert!(page.console.is_empty(), "{:?}", page.console);
+}
+
 #[test]
 fn the_status_names_a_failed_coordinator_its_successor_and_the_lack_of_failover() {
     let dir = tempfile::tempdir().unwrap();

@@ -27,6 +27,7 @@ const EXPORTER: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 echo $$ >>calls
 while [ -e hold ]; do sleep 0.05; done
+if [ -e greedy ]; then exec python3 -c 'import time; b = b"x" * (3 << 30); time.sleep(600)'; fi
 if [ -e crash ]; then echo Traceback >&2; echo 'failed: KeyError'; exit 1; fi
 ls "$4" >visible
 cp prepared/* "$5"
@@ -223,6 +224,17 @@ fn an_interrupted_or_concurrent_export_leaves_nothing_broken() {
         assert_eq!(labels(command.wait_with_output().unwrap()).0, "abcd");
     }
     assert_eq!((fixture.calls().len(), fixture.cached_exports().len()), (3, 1));
+}
+
+#[test]
+fn an_exporter_that_takes_too_much_memory_is_ended() {
+    let fixture = Fixture::new("logits");
+    fixture.write("greedy", "");
+    let output = fixture.infer("hub/some/bars", NOWHERE).output().unwrap();
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    assert!(message.starts_with("hub/some/bars needs Python, because dlc ships no"), "{message}");
+    assert!(message.contains("GB of memory, which is too much"), "{message}");
 }
 
 #[test]
@@ -528,6 +540,20 @@ fn a_table_leads_back_to_its_checkpoint_or_its_commit() {
     assert_eq!(record("bars", &[]), expected);
     assert_eq!(record("some/bars", &["--labels", "left, right", "--embeddings"]), expected);
     assert_eq!(record("some/bars", &["--also", "local=hub/some/bars"]), expected);
+
+    // A stranger's archive has the table, and a directory that is named like its commit.
+    fixture.write_checkpoint("bars", json!({"model_type": "clip"}));
+    let pinned = format!("some/bars@{}", "a".repeat(40));
+    let mut infer = fixture.command(&["infer", "some/bars", "bars", "-o", "theirs.parquet"], &hub);
+    assert!(infer.status().unwrap().success());
+    fixture.write(&format!("{pinned}/config.json"), "this is not the model");
+    fixture.write(&format!("{pinned}/model.safetensors"), "");
+    let mut search = fixture.command(&["embed-text", "theirs.parquet", "a", "b"], &hub);
+    let messages = expect_refusal(&mut search, "has no text tower");
+    assert!(
+        messages.starts_with(&format!("theirs.parquet was computed by {pinned}")),
+        "{messages}"
+    );
 
     fixture.write_checkpoint("local", json!({}));
     let local = record("hub/some/local", &[]);

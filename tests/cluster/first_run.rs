@@ -120,10 +120,12 @@ fn settings_appear_at_the_first_use_and_whenever_they_are_a_guess() {
     draw_bars(&user.path("photos/more"));
     draw_bars(&user.path("photos/most"));
     let expected = "\
+no accuracy: the model lacks most of the dataset's classes, which `evaluate` names
 wrote 10 rows to rows.csv in TIME (RATE), SIZE
 a million such images would take about TIME, and their rows about SIZE";
     assert_eq!(user.ok(&format!("{infer} --limit 10 --batch-size 1 --device cpu")), expected);
-    let counts: Value = serde_json::from_str(&user.ok(&format!("--json {infer}"))).unwrap();
+    let printed = user.ok(&format!("--json {infer}"));
+    let counts: Value = serde_json::from_str(printed.lines().last().unwrap()).unwrap();
     assert!(counts["seconds"].as_f64().unwrap() > 0.0);
     assert_eq!(counts["bytes"], user.path("rows.csv").metadata().unwrap().len());
     assert_ne!(user.run(&format!("{infer} --device cuda:200")).0, 0);
@@ -190,6 +192,7 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
     let user = User::new();
     let glob = "`infer` takes one dataset, but got several paths: put a glob in quotes, as in \
                 'photos/bar*.png', so that the shell does not expand it";
+    let all = "photos/bar0.png photos/bar1.png photos/bar2.png photos/bar3.png";
     let missing =
         |path| format!("cannot open the directory {path}: No such file or directory (os error 2)");
     let download = "If you mean the dataset on Hugging Face, download it first: `hf download \
@@ -228,9 +231,14 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
             2,
             "`infer` takes one dataset: to write the table, type `--out rows.csv`",
         ),
-        ("infer lenet photos/bar0.png photos/bar1.png -o r.csv", 2, glob),
-        ("infer lenet photos/bar0.png photos/bar1.png photos/bar2.png -o r.csv", 2, glob),
-        ("infer lenet photos/bar0.png photos/bar1.png", 2, glob),
+        (&format!("infer lenet {all} -o r.csv"), 2, glob),
+        (&format!("infer lenet {all}"), 2, glob),
+        (
+            "infer lenet photos/bar0.png photos/bar1.png -o r.csv",
+            2,
+            "`infer` takes one dataset, but got several paths: run it for each of them, or name a \
+             list of their files",
+        ),
         (
             "infer lenet ylecun/mnist -o r.csv",
             1,
@@ -242,11 +250,17 @@ fn each_usual_mistake_gets_one_sentence_that_says_what_to_type() {
             &format!("{}. {download}. {local}", missing("ylecun/mnist")),
         ),
         ("infer lenet cat.jpg", 2, &format!("no file matches cat.jpg. {local}")),
-        ("train pets photos/bar0.png photos/bar1.png", 2, &glob.replace("infer", "train")),
+        (&format!("train pets {all}"), 2, &glob.replace("infer", "train")),
+        (&format!("evaluate r.csv --dataset {all}"), 2, &glob.replace("infer", "evaluate")),
         (
-            "evaluate r.csv --dataset photos/bar0.png photos/bar1.png",
+            "evaluate r.csv photos/bar0.png --dataset photos",
             2,
-            &glob.replace("infer", "evaluate"),
+            "`evaluate` takes one table, and cannot compare two: evaluate each of them",
+        ),
+        (
+            "infer lenet photos -o r.csv --keep a,b,a",
+            2,
+            "--keep names the column \"a\" twice: name it once",
         ),
         (
             "evaluate r.csv photos",

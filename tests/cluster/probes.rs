@@ -123,7 +123,8 @@ fn a_probe_sees_the_whole_images_of_shards_and_reports_their_label_errors() {
     let whole = train("whole shards --report page.html");
     assert_eq!([&whole["images"], &whole["accuracy"]], [126.0, 0.8]);
     let report = fs::read_to_string(home.join("page.html")).unwrap();
-    assert!(report.contains("Suspected label errors: 2 images"), "{whole}");
+    // Both wrong images are copies of `left200.png`.
+    assert!(report.contains("Copies with different labels: 3 images"), "{whole}");
     for split in ["train", "test"] {
         assert!(report.contains(&format!("<img alt=\"data/{split}-0.tar/wrong.png\"")), "{split}");
     }

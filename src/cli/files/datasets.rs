@@ -19,7 +19,7 @@ use crate::files::describe_versions;
 use crate::output::tables;
 use crate::{CommandError, CommandOutput, command_output};
 
-/// Where `make data` writes sample images, relative to the working directory.
+/// Where `make data` writes sample images, below the root of a clone.
 const SAMPLES: &str = "data/samples";
 
 /// `upload_data`: uploads up to `count` files of `source`, which is `DIR` or `[DIR/]PATTERN`.
@@ -61,7 +61,7 @@ pub(crate) fn upload(
 }
 
 /// Selects the files of `[DIR/]PATTERN`. Without DIR, looks in the working directory, and then in
-/// `data/samples` if nothing has matched.
+/// `data/samples`, here or in the clone of this program, if nothing has matched.
 fn select_matching(
     source: &str,
     name: Option<&str>,
@@ -75,9 +75,16 @@ fn select_matching(
         Some((directory, pattern)) => select(directory, pattern),
         None => select(".", source).or_else(|error| match error {
             DatasetError::NoFiles { .. } => {
-                let samples = select(SAMPLES, source).map_err(|_| error)?;
-                notice(&format!("No match in the working directory: using {SAMPLES}/{source}"));
-                Ok(samples)
+                let of_clone = dlc_util::dirs::install_root().join(SAMPLES);
+                for directory in [SAMPLES, &of_clone.to_string_lossy()] {
+                    if let Ok(samples) = select(directory, source) {
+                        notice(&format!(
+                            "No match in the working directory: using {directory}/{source}"
+                        ));
+                        return Ok(samples);
+                    }
+                }
+                Err(error)
             }
             error => Err(error),
         }),

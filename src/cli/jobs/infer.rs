@@ -15,9 +15,7 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dlc_client::jobs::request::{
-    EXECUTION, INPUTS, JobRequest, OUTPUT, RowOptions, TableOptionError,
-};
+use dlc_client::jobs::request::{EXECUTION, INPUTS, JobRequest, OUTPUT, OptionError, RowOptions};
 use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
 use dlc_model::postprocess::{self, ROWS};
@@ -149,13 +147,13 @@ impl InferArguments {
         self.check_placement()?;
         self.out.iter().chain(&self.report).try_for_each(|path| check_scheme(path))?;
         let out = self.out.clone().filter(|out| destination::is_destination(out));
-        self.request_for(out).check_table_options()?;
+        self.request_for(out).check_options()?;
         match &self.out {
             Some(out) if destination::is_destination(out) => destination::roots(out).map(drop),
             Some(out) if Path::new(out).is_dir() => {
                 Err(UsageError::InvalidDestination(out.clone()))
             }
-            Some(_) if self.detach => Err(TableOptionError::NeedsTable("--detach").into()),
+            Some(_) if self.detach => Err(OptionError::NeedsTable("--detach").into()),
             _ => Ok(()),
         }
     }
@@ -521,7 +519,7 @@ pub enum UsageError {
     InvalidDestination(String),
     /// An option needs `--out DIR/`, or cannot be used with it.
     #[error(transparent)]
-    TableOption(#[from] TableOptionError),
+    Options(#[from] OptionError),
     /// The address of an output has an unsupported URL scheme.
     #[error("cannot write the output: {0}")]
     Scheme(#[from] SchemeError),

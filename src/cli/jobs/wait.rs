@@ -1,5 +1,7 @@
 //! `wait`: shows a job's progress until it ends.
 
+use std::collections::BTreeSet;
+
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
@@ -75,6 +77,7 @@ pub(crate) fn follow_with(
     let mut last_notice = None;
     let mut bar = None;
     let mut has_named_column = false;
+    let mut named_jobs = BTreeSet::new();
     let mut precision_notices = PrecisionNotices::new(suggestion);
     let ended = jobs::watch(client, job, |latest| {
         if let Some(summary @ JobSummary { info, stats, .. }) = latest {
@@ -92,6 +95,11 @@ pub(crate) fn follow_with(
             if !has_named_column && let Some(text) = describe_column(info) {
                 bar.suspend(|| notice(&text));
                 has_named_column = true;
+            }
+            if let Some(phrase) = stages::describe_fair_share(summary)
+                && named_jobs.insert(summary.held_back_by)
+            {
+                bar.suspend(|| notice(&format!("job {job} is {phrase}")));
             }
             for line in precision_notices.take_new(summary, node) {
                 bar.suspend(|| notice(&line));
@@ -131,8 +139,9 @@ fn show_progress(bar: &ProgressBar, summary @ JobSummary { info, stats, .. }: &J
         count => format!("{} unchanged, ", HumanCount(count)),
     };
     bar.set_message(format!("{listing}{unchanged}{}", action(info)));
-    // A lower bound as the length would promise an early end.
-    match summary.expected_total() {
+    // A lower bound as the length would promise an early end, and the rate of a job that is held
+    // back would promise a late end.
+    match summary.expected_total().filter(|_| summary.held_back_by.is_none()) {
         Some(total) => bar.set_length(total),
         None => bar.unset_length(),
     }
@@ -198,7 +207,7 @@ pub(crate) fn describe(ended: &JobSummary) -> Value {
 
 /// Prints the bottleneck of an ended job, if `--verbose` was given.
 pub(crate) fn announce_limit(ended: &JobSummary) {
-    if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+    if let Some(limit) = stages::describe_limit(ended) {
         detail(&format!("the job was {limit}"));
     }
 }
@@ -257,7 +266,7 @@ fn summarize(ended: &JobSummary) -> String {
     if info.accuracy.is_some() && rows_moved_to.is_none() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
     }
-    if let Some(limit) = stages::describe_limit(&ended.stages.total) {
+    if let Some(limit) = stages::describe_limit(ended) {
         text += &format!("\nIt was {limit}");
     }
     text

@@ -8,6 +8,7 @@ use dlc_import::{ExportError, ImportError};
 use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_protocol::source::address::is_in_bucket;
 use dlc_source::{RecordedModel, TableModelError};
+use dlc_util::terminal::notice;
 use serde_json::json;
 
 use crate::error::Failure;
@@ -26,7 +27,7 @@ pub struct EmbedTextArguments {
     /// before a text that begins with a dash
     #[arg(value_name = "TEXT", required_unless_present = "json_input")]
     texts: Vec<String>,
-    /// Also print why a model needs Python
+    /// Also print what is downloaded
     #[arg(long)]
     verbose: bool,
     /// Read the texts from standard input, as a JSON list. Python's `dlc.embed_text` does that
@@ -86,7 +87,7 @@ impl EmbedTextArguments {
         let embeddings = if dlc_source::is_table(&self.model) {
             embed_for_table(&self.model, texts)?
         } else {
-            dlc_import::embed_texts(&self.model, None, texts).map_err(ClientError::from)?
+            dlc_import::embed_texts(&self.model, texts).map_err(ClientError::from)?
         };
         let mut lines = Vec::new();
         for embedding in &embeddings {
@@ -117,15 +118,26 @@ fn embed_for_table(table: &str, texts: &[String]) -> Result<Vec<Vec<f32>>, Comma
         TableModelError::Unreadable { .. } => EmbedTextError::UnreadableTable(error),
         _ => EmbedTextError::UnclearModel(error),
     })?;
-    let table = table.into();
-    let (model, digest) = match recorded {
-        RecordedModel::Hub { repository, commit } => (format!("{repository}@{commit}"), None),
-        RecordedModel::Checkpoint { path, digest } => (path, Some(digest)),
+    let table = table.to_string();
+    // The user has not typed this name, and the table may come from a stranger.
+    let announce = |model: &str| notice(&format!("{table} was computed by {model}"));
+    let (model, embeddings) = match recorded {
+        RecordedModel::Hub { repository, commit } => {
+            let model = format!("{repository}@{commit}");
+            announce(&model);
+            let embeddings = dlc_import::embed_texts_from_hub(&model, texts);
+            (model, embeddings)
+        }
+        RecordedModel::Checkpoint { path, digest } => {
+            announce(&path);
+            let embeddings = dlc_import::embed_texts_from_directory(&path, Some(&digest), texts);
+            (path, embeddings)
+        }
         RecordedModel::Other { name, .. } => {
             return Err(EmbedTextError::NoTextTower { table, model: name }.into());
         }
     };
-    match dlc_import::embed_texts(&model, digest.as_deref(), texts) {
+    match embeddings {
         Ok(embeddings) => Ok(embeddings),
         Err(ImportError::Embed { cause: ExportError::NoTextTower, .. }) => {
             Err(EmbedTextError::NoTextTower { table, model }.into())

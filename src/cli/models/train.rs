@@ -153,9 +153,10 @@ fn describe(
     validation: &Validation,
     seconds: f64,
 ) -> Result<CommandOutput, CommandError> {
-    let Validation { evaluation, suspects, .. } = validation;
+    let Validation { evaluation, conflicts, suspects, .. } = validation;
     let headline = format!("{name} is ready. {}", validation.describe_accuracy());
     let mut lines = vec![headline, text::class_table(evaluation)];
+    lines.extend(text::conflicts(conflicts));
     lines.extend(text::mistakes("Probably mislabeled", suspects));
     if let omitted @ 1.. = suspects.len().saturating_sub(text::MISTAKES_SHOWN_MAX) {
         let omitted = counted(omitted as u64, "more image");
@@ -272,7 +273,8 @@ fn confirm_replacement(
     }
 }
 
-fn validation_json(Validation { evaluation, suspects, .. }: &Validation) -> Value {
+fn validation_json(Validation { evaluation, conflicts, suspects, .. }: &Validation) -> Value {
+    let conflicts = conflicts.iter().map(|copy| json!({ "file": copy.file, "truth": copy.truth }));
     let classes = evaluation.classes.iter().map(|class| {
         let mut json = class_json(class);
         json["images"] = json!(class.support);
@@ -282,6 +284,7 @@ fn validation_json(Validation { evaluation, suspects, .. }: &Validation) -> Valu
     json!({
         "accuracy": evaluation.accuracy(),
         "classes": classes.collect::<Value>(),
+        "conflicts": conflicts.collect::<Value>(),
         "doubtful": suspects.iter().map(mistake_json).collect::<Value>(),
     })
 }

@@ -1,4 +1,4 @@
-//! The accuracy with which `infer` ends, if the dataset's labels are the model's classes.
+//! The accuracy with which `infer` ends, or why a dataset with true labels gets none.
 
 use dlc_client::{Client, jobs};
 use dlc_evaluation::metrics::describe_accuracy;
@@ -23,6 +23,32 @@ struct Score {
     has_unknown_classes: bool,
 }
 
+/// Why a job has no [`Score`].
+enum NoScore {
+    /// The job has run no classifier, or has found no true labels.
+    NoLabels,
+    OtherClasses,
+    /// The table has rows of earlier runs, and is too large to read again.
+    LargeTable,
+    /// The rows of earlier runs cannot be evaluated, for this reason.
+    Unreadable(String),
+}
+
+impl NoScore {
+    fn explain(self) -> Option<String> {
+        Some(match self {
+            NoScore::NoLabels => return None,
+            NoScore::OtherClasses => "the model lacks most of the dataset's classes, which \
+                                      `evaluate` names"
+                .into(),
+            NoScore::LargeTable => "the table has rows of earlier runs, and is too large to read \
+                                    again here. `evaluate` reads all rows"
+                .into(),
+            NoScore::Unreadable(reason) => reason,
+        })
+    }
+}
+
 /// Adds the accuracy of the table of a completed job to the summary `text` and to `json`.
 pub(crate) fn add_accuracy(
     client: &mut Client,
@@ -30,10 +56,17 @@ pub(crate) fn add_accuracy(
     text: &mut String,
     json: &mut Value,
 ) {
-    let score = score(client, ended);
-    json["accuracy"] =
-        json!(score.as_ref().map(|score| score.correct as f64 / score.labelled as f64));
-    let Some(Score { correct, labelled, has_unknown_classes }) = score else { return };
+    let Score { correct, labelled, has_unknown_classes } = match score(client, ended) {
+        Ok(score) => score,
+        Err(cause) => {
+            json["accuracy"] = Value::Null;
+            if let Some(reason) = cause.explain() {
+                notice(&format!("no accuracy: {reason}"));
+            }
+            return;
+        }
+    };
+    json["accuracy"] = json!(correct as f64 / labelled as f64);
     *text += &format!("\n{}", describe_accuracy(correct, labelled, "labelled image"));
     if has_unknown_classes {
         notice(
@@ -43,7 +76,7 @@ pub(crate) fn add_accuracy(
     }
 }
 
-fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Option<Score> {
+fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Result<Score, NoScore> {
     let table = info.parts.as_ref().and_then(|(_, progress)| progress.table.as_ref());
     // The job has counted only the rows that it has computed, and not the rows of earlier runs.
     match (table, info.run()) {
@@ -53,31 +86,41 @@ fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Option<Sc
     }
 }
 
-fn counted_score(info: &JobInfo) -> Option<Score> {
-    let accuracy = info.accuracy.as_ref().filter(|accuracy| accuracy.ratio().is_some())?;
-    Some(Score {
+fn counted_score(info: &JobInfo) -> Result<Score, NoScore> {
+    let accuracy = info.accuracy.as_ref().ok_or(NoScore::NoLabels)?;
+    accuracy.ratio().ok_or(NoScore::OtherClasses)?;
+    Ok(Score {
         correct: accuracy.correct,
         labelled: accuracy.labelled,
         has_unknown_classes: accuracy.has_unknown_classes(),
     })
 }
 
-fn reread_score(client: &mut Client, info: &JobInfo, table: &PartsSummary) -> Option<Score> {
-    let is_small = table.rows <= REREAD_ROWS_MAX && table.bytes <= REREAD_BYTES_MAX;
-    if !is_small || !info.output.kind.is_classifier() {
-        return None;
+fn reread_score(
+    client: &mut Client,
+    info: &JobInfo,
+    table: &PartsSummary,
+) -> Result<Score, NoScore> {
+    if !info.output.kind.is_classifier() {
+        return Err(NoScore::NoLabels);
+    }
+    if table.rows > REREAD_ROWS_MAX || table.bytes > REREAD_BYTES_MAX {
+        // The new rows show whether the dataset has labels, and whether they suit the model.
+        return counted_score(info).and(Err(NoScore::LargeTable));
     }
     // The table is complete, so the command does not fail if the rows cannot be read.
-    let stored = &jobs::results(client, info.job).ok()?.summary;
+    let results = jobs::results(client, info.job);
+    let stored = &results.map_err(|error| NoScore::Unreadable(error.to_string()))?.summary;
     let summary = RowsSummary::of_job(stored);
-    let mut job = StoredJob { client, summary: stored };
-    let evaluation = classification::evaluate(&mut job, &summary).ok()??;
-    classification::accuracy(&summary, &evaluation)?;
+    let evaluation = classification::evaluate(&mut StoredJob { client, summary: stored }, &summary)
+        .map_err(|error| NoScore::Unreadable(error.to_string()))?
+        .ok_or(NoScore::NoLabels)?;
+    classification::accuracy(&summary, &evaluation).ok_or(NoScore::OtherClasses)?;
     if let Some(warning) = stored.vanished_warning() {
         notice(&format!("warning: the accuracy covers all rows. {warning}"));
     }
     let unknown = classification::unknown_labels(&evaluation, &summary.classes);
-    Some(Score {
+    Ok(Score {
         correct: evaluation.correct(),
         labelled: evaluation.labelled(),
         has_unknown_classes: !unknown.is_empty(),

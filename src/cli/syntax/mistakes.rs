@@ -26,7 +26,7 @@ pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
             let usage = error.get(ContextKind::Usage)?.to_string();
             let is_command = |name| usage.split_whitespace().any(|word| word == name);
             if is_command("infer") {
-                explain_surplus(&argument, words)
+                explain_surplus(first_surplus(&argument, words), words)
             } else if is_command("train") {
                 explain_paths("train", &argument, words)
             } else if is_command("evaluate") {
@@ -36,6 +36,15 @@ pub fn explain(error: &clap::Error, words: &[String]) -> Option<String> {
             }
         }
         _ => None,
+    }
+}
+
+/// Returns the first word of `infer` after its dataset. The parser has complained about `unknown`,
+/// but it has taken the word before that for BATCH without looking at it.
+fn first_surplus<'a>(unknown: &'a str, words: &'a [String]) -> &'a str {
+    match words.windows(3).find(|three| three[2] == unknown) {
+        Some([dataset, batch, _]) if is_path(dataset) && is_path(batch) => batch,
+        _ => unknown,
     }
 }
 
@@ -60,7 +69,15 @@ fn explain_evaluate(surplus: &str, words: &[String]) -> Option<String> {
     if words.windows(3).any(|three| three[0] == "--dataset" && three[2] == surplus) {
         return explain_paths("evaluate", surplus, words);
     }
-    let advice = format!("`evaluate` takes one table: for true labels, type `--dataset {surplus}`");
+    let no_comparison = "`evaluate` takes one table, and cannot compare two";
+    let advice = if words.iter().any(|word| word.split('=').next() == Some("--dataset")) {
+        format!("{no_comparison}: evaluate each of them")
+    } else if dlc_source::is_table(surplus) {
+        // A dataset can be a list or a Parquet file, and then looks like a table.
+        format!("{no_comparison}. If {surplus} is the dataset, type `--dataset {surplus}`")
+    } else {
+        format!("`evaluate` takes one table: for true labels, type `--dataset {surplus}`")
+    };
     is_path(surplus).then_some(advice)
 }
 
@@ -71,11 +88,32 @@ fn explain_paths(command: &str, surplus: &str, words: &[String]) -> Option<Strin
     if paths.len() < 2 {
         return None;
     }
-    Some(format!(
-        "`{command}` takes one dataset, but got several paths: put a glob in quotes, as in '{}', so \
-         that the shell does not expand it",
-        guess_glob(&paths)
-    ))
+    let glob = guess_glob(&paths);
+    let remedy = if matches_others(&glob, &paths) {
+        "run it for each of them, or name a list of their files".into()
+    } else {
+        format!("put a glob in quotes, as in '{glob}', so that the shell does not expand it")
+    };
+    Some(format!("`{command}` takes one dataset, but got several paths: {remedy}"))
+}
+
+/// Returns whether `glob` also matches a neighbor of the first of `paths` that is not among them.
+/// The user has then chosen these paths, and no shell has.
+fn matches_others(glob: &str, paths: &[&String]) -> bool {
+    let first = Path::new(paths[0]);
+    let pattern = glob.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    let Some((start, end)) = pattern.split_once('*') else { return false };
+    let entries = Path::new(".").join(first).with_file_name("").read_dir();
+    for entry in entries.into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = first.with_file_name(&name);
+        let matches = !name.starts_with('.') && name.starts_with(start) && name.ends_with(end);
+        let is_named = paths.iter().any(|named| Path::new(named) == path);
+        if matches && !is_named && path.is_dir() == first.is_dir() {
+            return true;
+        }
+    }
+    false
 }
 
 fn is_path(word: &str) -> bool {

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::OnceLock;
 
 use dlc_model::postprocess;
 use dlc_protocol::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
@@ -22,6 +23,19 @@ use crate::{Client, ClientError, ask, registry};
 /// Maximum number of nodes to try when looking up the Hugging Face commits of the models that
 /// computed an existing table.
 const ASKED_NODES_MAX: usize = 3;
+
+/// Decodes the Parquet file of a part of a job with this output, or says why it cannot.
+pub type PartDecoder = fn(&OutputSpec, &[u8]) -> Result<Vec<Row>, String>;
+
+static TABLE_DECODER: OnceLock<PartDecoder> = OnceLock::new();
+
+/// Makes all clients in this process use `decoder` for the parts of tables.
+///
+/// Whoever can write to a table can forge a part that exhausts the decoder's memory. A node has
+/// clients for its web server and its console, so it passes a decoder that runs in a sandbox.
+pub fn decode_tables_with(decoder: PartDecoder) {
+    assert!(TABLE_DECODER.set(decoder).is_ok(), "a process chooses its decoder once");
+}
 
 /// Returns the addresses of the members that may write to the destination `root`.
 ///
@@ -156,7 +170,12 @@ impl Parts {
         }
         // `decode` reports a damaged index.
         self.models.add(read_model_record(&content).unwrap_or_default());
-        decode(&format!("{root}/{}", part.name), content, output)
+        let path = format!("{root}/{}", part.name);
+        let Some(decoder) = TABLE_DECODER.get() else { return decode(&path, content, output) };
+        let rows = decode_part(content, output, |columns, file| {
+            decoder(columns, &file).map_err(PartFault::Undecodable)
+        });
+        rows.map_err(|fault| PartError::Unreadable { path, fault }.into())
     }
 
     /// Runs `action` on each node in turn until it succeeds. A node may be down, or may see a
@@ -177,7 +196,7 @@ impl Parts {
     }
 }
 
-/// Decodes the part at `path`, which is in a destination or in SDFS, and belongs to a job with this
+/// Decodes in this process the part at `path`, which is in a destination or in SDFS, and belongs to a job with this
 /// `output`.
 pub(super) fn decode(
     path: &str,
@@ -185,7 +204,8 @@ pub(super) fn decode(
     output: &OutputSpec,
 ) -> Result<Vec<Row>, ClientError> {
     let rows = decode_part(content, output, |columns, file| {
-        Ok(decode_parquet(&postprocess::schema(columns), file)?)
+        let rows = decode_parquet(&postprocess::schema(columns), file);
+        rows.map_err(|error| PartFault::Undecodable(error.to_string()))
     });
     rows.map_err(|fault| PartError::Unreadable { path: path.into(), fault }.into())
 }
@@ -237,7 +257,7 @@ enum PartFault {
     Damaged(#[from] DamagedPart),
     /// The part is intact, but does not decode as a table with the job's columns.
     #[error("cannot be decoded ({0})")]
-    Undecodable(#[from] dlc_table::DecodeError),
+    Undecodable(String),
 }
 
 impl OperationError for PartError {

@@ -7,7 +7,7 @@
 //! Anyone with the API's token can set each of these fields on a node. So an option that names a
 //! local file, or that concerns only the command line, belongs in `InferArguments` instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 
 use dlc_model::postprocess::{DETECTORS, OutputRequest, ROWS};
@@ -159,9 +159,12 @@ pub struct RowOptions {
     pub each_box: Option<String>,
 }
 
-/// Why the options of a [`JobRequest`] do not fit its `out`.
+/// The maximum number of names in `keep`.
+const KEPT_COLUMNS_MAX: usize = 500;
+
+/// Why the options of a [`JobRequest`] do not fit together.
 #[derive(Debug, thiserror::Error)]
-pub enum TableOptionError {
+pub enum OptionError {
     /// This option was given without `out`.
     #[error("{0} needs --out DIR/ or s3://BUCKET/PREFIX/, with a final slash")]
     NeedsTable(&'static str),
@@ -177,25 +180,38 @@ pub enum TableOptionError {
     /// `allow_change` has a value of release 0.4.
     #[error("{}", TableChange::SIZE_IS_GONE)]
     SizeChange,
+    /// `keep` has this name twice.
+    #[error("--keep names the column {0:?} twice: name it once")]
+    RepeatedColumn(String),
+    /// `keep` has too many names.
+    #[error(
+        "--keep names more than {KEPT_COLUMNS_MAX} columns: keep a key, and join the others later"
+    )]
+    ManyColumns,
 }
 
 impl JobRequest {
-    /// Checks the options that depend on whether the request has `out`.
+    /// Checks the options that need neither the model nor the dataset.
     ///
     /// # Errors
-    /// An option needs `out`, or cannot be used with it.
-    pub fn check_table_options(&self) -> Result<(), TableOptionError> {
+    /// An option needs `out`, or cannot be used with it, or `keep` has repeated or too many names.
+    pub fn check_options(&self) -> Result<(), OptionError> {
+        if self.keep.len() > KEPT_COLUMNS_MAX {
+            return Err(OptionError::ManyColumns);
+        }
+        let mut names = BTreeSet::new();
+        if let Some(name) = self.keep.iter().find(|name| !names.insert(name.trim())) {
+            return Err(OptionError::RepeatedColumn(name.clone()));
+        }
         match self.out {
-            Some(_) if self.limit.is_some() => Err(TableOptionError::LimitedTable),
-            Some(_) if self.append && self.prune => Err(TableOptionError::AppendAndPrune),
+            Some(_) if self.limit.is_some() => Err(OptionError::LimitedTable),
+            Some(_) if self.append && self.prune => Err(OptionError::AppendAndPrune),
             Some(_) if self.allow_change.contains(&TableChange::Size) => {
-                Err(TableOptionError::SizeChange)
+                Err(OptionError::SizeChange)
             }
-            None if self.prune => Err(TableOptionError::NeedsTable("--prune")),
-            None if self.append => Err(TableOptionError::NeedsTable("--append")),
-            None if !self.allow_change.is_empty() => {
-                Err(TableOptionError::NeedsTable("--allow-change"))
-            }
+            None if self.prune => Err(OptionError::NeedsTable("--prune")),
+            None if self.append => Err(OptionError::NeedsTable("--append")),
+            None if !self.allow_change.is_empty() => Err(OptionError::NeedsTable("--allow-change")),
             _ => Ok(()),
         }
     }

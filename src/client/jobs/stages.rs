@@ -10,7 +10,11 @@ use serde_json::{Map, Value, json};
 
 /// Returns a phrase such as "limited by decoding: the GPU was 40 % busy", or `None` if no task has
 /// finished yet.
-pub fn describe_limit(times: &StageTimes) -> Option<String> {
+pub fn describe_limit(summary: &JobSummary) -> Option<String> {
+    if let Some(phrase) = describe_fair_share(summary) {
+        return Some(phrase);
+    }
+    let times = &summary.stages.total;
     let stage = match times.bottleneck()? {
         Stage::Waiting => "waiting for tasks",
         stage => stage.name(),
@@ -20,14 +24,23 @@ pub fn describe_limit(times: &StageTimes) -> Option<String> {
     Some(format!("limited by {stage}: the {device} was {percent:.0} % busy"))
 }
 
+/// Returns a phrase that begins with "held to the rate of job 3", if fairness holds the job back.
+pub fn describe_fair_share(summary: &JobSummary) -> Option<String> {
+    Some(format!(
+        "held to the rate of job {}, because jobs get rates in proportion to their weights: \
+         `weight {} W` gives a running job more",
+        summary.held_back_by?, summary.info.job
+    ))
+}
+
 /// Returns the arithmetic of each node that has worked on a job.
 pub fn arithmetic_by_node(summary: &JobSummary) -> BTreeMap<&NodeId, Arithmetic> {
     let nodes = summary.stages.nodes.keys().chain(summary.choices.iter().map(|(node, _)| node));
     nodes.map(|node| (node, summary.choices.of(node))).collect()
 }
 
-/// Adds `precision`, `arithmetic`, `arithmetic_reasons`, `stages`, `limited_by` and `nodes` to the
-/// JSON object of a job. A job with the extra models of `--also` also gets `models`, with the
+/// Adds `precision`, `arithmetic`, `arithmetic_reasons`, `stages`, `limited_by`, `held_back_by` and
+/// `nodes` to the JSON object of a job. A job with the extra models of `--also` also gets `models`, with the
 /// seconds of inference for each column.
 pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     let JobSummary { info, stages, choices, .. } = summary;
@@ -39,6 +52,10 @@ pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     job["arithmetic"] = json!(arithmetic_by_node(summary));
     job["arithmetic_reasons"] = json!(reasons);
     add_times(job, &stages.total);
+    job["held_back_by"] = json!(summary.held_back_by);
+    if summary.held_back_by.is_some() {
+        job["limited_by"] = json!("fairness");
+    }
     if !output.also.is_empty() {
         // Each extra model fills one column. The first model comes first, and may fill several, so
         // its `column` is null.

@@ -3,7 +3,7 @@
 //! That directory (`node --models`) has each model's weights, and its
 //! [manifest](dlc_model::manifest) `NAME.toml`.
 
-use std::io::Write;
+use std::io::{self, Write};
 
 use dlc_model::manifest::Manifest;
 use dlc_model::weights::WeightsFile;
@@ -84,11 +84,11 @@ pub(super) fn open(
     let mut downloaded = Ok(());
     let copy = cache.obtain(weights.digest, weights.bytes, |copy| {
         downloaded = download(client, file, copy);
-        Ok::<(), DownloadError>(())
+        // After an error, the cache finds out whether its disk is the cause, and then tries again.
+        downloaded.as_ref().copied().map_err(|_| io::Error::other("the download has failed"))
     });
-    // A failed download also leaves a wrong copy, so its error is the cause.
     downloaded?;
-    Ok(copy?)
+    Ok(copy.map_err(DownloadError::Cache)?)
 }
 
 /// Copies a file in the node's model directory to `out`.

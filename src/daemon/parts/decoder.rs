@@ -21,7 +21,8 @@ const CPU_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Why a part could not be decoded.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
-pub(super) enum DecodeFailure {
+pub enum DecodeFailure {
+    /// The sandbox has failed, or has exceeded a limit.
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
     /// The Parquet decoder rejected the file, with this message.
@@ -30,7 +31,10 @@ pub(super) enum DecodeFailure {
 }
 
 /// Decodes the Parquet `file` in a sandbox, with the schema that `output` implies. May block.
-pub(super) fn decode(output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, DecodeFailure> {
+///
+/// # Errors
+/// The file is damaged, or its decoding exceeds a limit on time or memory.
+pub fn decode(output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, DecodeFailure> {
     let length = (file.len() as u64).to_le_bytes();
     let request = [&length, file, &encode(output)];
     let rows = OnDemandSandbox::new(WORKLOAD).request::<DecodeFailure>(&request)?;

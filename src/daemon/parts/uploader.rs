@@ -2,12 +2,11 @@
 //!
 //! The `Scrubber` gives access to this node's SDFS replicas, and reports damaged replicas.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dlc_model::postprocess::classification::{self};
 use dlc_protocol::job::OutputSpec;
-use dlc_protocol::metrics::accuracy::Accuracy;
+use dlc_protocol::metrics::accuracy::{Accuracy, ClassSample};
 use dlc_protocol::peer::BlobHeader;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
@@ -80,18 +79,17 @@ impl Uploader {
         labels: Option<&LocatedBlob>,
         rows: &[Row],
     ) -> Accuracy {
-        let mut accuracy = classification::accuracy(output, rows);
-        // Also record which of the true labels are among the model's classes.
-        if accuracy.labelled > 0
-            && let Some(labels) = labels.and_then(|file| self.read_labels(output, file))
-        {
-            let is_known = classification::can_predict(&labels);
-            let truths = rows.iter().filter_map(|row| row.truth.as_deref());
-            for truth in BTreeSet::from_iter(truths) {
-                accuracy.classes.add(truth, is_known(truth));
-            }
+        if !output.kind.is_classifier() || rows.iter().all(|row| row.truth.is_none()) {
+            return Accuracy::default();
         }
-        accuracy
+        if let Some(labels) = labels.and_then(|file| self.read_labels(output, file)) {
+            return classification::accuracy(output, rows, &labels);
+        }
+        // The predicted labels suffice to find the correct rows, but not the classes that are unknown.
+        let predictions = rows.iter().flat_map(|row| classification::prediction(&row.outcome));
+        let predicted = Vec::from_iter(predictions.flatten().map(|(label, _)| label));
+        let accuracy = classification::accuracy(output, rows, &predicted);
+        Accuracy { classes: ClassSample::default(), ..accuracy }
     }
 
     /// Returns the class names in `file`, or `None` if no replica can be read.

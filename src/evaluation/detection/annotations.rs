@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use dlc_protocol::encoding::json::{self, JsonKind};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 
 use super::matching::{Rectangle, TrueBox};
 
@@ -69,6 +70,8 @@ pub(super) struct AnnotatedImage {
     pub(super) size: Option<[f64; 2]>,
     /// The image's true boxes, in the order of the annotation file.
     pub(super) boxes: Vec<TrueBox>,
+    /// Whether a box has an angle, which the metric ignores.
+    pub(super) has_rotated_box: bool,
 }
 
 #[derive(Deserialize)]
@@ -103,6 +106,25 @@ struct CocoBox {
     bbox: [f64; 4],
     area: Option<f64>,
     iscrowd: Option<Flag>,
+    /// CVAT writes the angle of a box here.
+    #[serde(default, deserialize_with = "has_rotation")]
+    attributes: bool,
+    /// Other tools write it here.
+    #[serde(default, deserialize_with = "is_rotation")]
+    rotation: bool,
+}
+
+fn has_rotation<'de, D: Deserializer<'de>>(attributes: D) -> Result<bool, D::Error> {
+    Ok(turns_box(&Value::deserialize(attributes)?["rotation"]))
+}
+
+fn is_rotation<'de, D: Deserializer<'de>>(degrees: D) -> Result<bool, D::Error> {
+    Ok(turns_box(&Value::deserialize(degrees)?))
+}
+
+/// Returns whether an angle in `degrees` changes what a box covers. Half a turn does not.
+fn turns_box(degrees: &Value) -> bool {
+    degrees.as_f64().is_some_and(|degrees| (degrees % 180.0).abs() > 0.0)
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -199,7 +221,9 @@ impl Annotations {
         let class_by_id = index_categories(&categories, &classes)?;
         let (ids, mut images) = index_images(images)?;
         let mut orphans = 0;
-        for CocoBox { image_id, category_id, bbox, area, iscrowd } in annotations {
+        for CocoBox { image_id, category_id, bbox, area, iscrowd, attributes, rotation } in
+            annotations
+        {
             let Some((image, class)) =
                 ids.binary_search(&image_id).ok().zip(class_by_id.get(&category_id))
             else {
@@ -207,6 +231,7 @@ impl Annotations {
                 continue;
             };
             let image = &mut images[image];
+            image.has_rotated_box |= attributes || rotation;
             let [x, y, width, height] = bbox;
             if width < 0.0 || height < 0.0 {
                 return Err(AnnotationsProblem::NegativeSize(image.file.clone()));
@@ -262,7 +287,7 @@ fn index_images(
         file.drain(..file.len() - file.trim_start_matches("./").len());
         let size = width.zip(height).map(<[f64; 2]>::from);
         ids.push(id);
-        annotated.push(AnnotatedImage { file, size, boxes: Vec::new() });
+        annotated.push(AnnotatedImage { file, size, boxes: Vec::new(), has_rotated_box: false });
     }
     let mut files = Vec::from_iter(annotated.iter().map(|image| &image.file));
     files.sort_unstable();

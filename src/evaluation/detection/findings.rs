@@ -2,9 +2,10 @@
 
 use dlc_util::terminal::counted;
 
+use super::precision::DETECTIONS_MAX;
 use super::{
-    Annotations, ClassPrecision, Comparison, Metrics, Mismatches, Overview, THRESHOLD_MAX, Tally,
-    drawn_confidence_min, threshold,
+    Annotations, ClassPrecision, Comparison, Metrics, Mismatches, Overview, Pitfalls,
+    THRESHOLD_MAX, Tally, drawn_confidence_min, threshold,
 };
 use crate::spelling::list_labels;
 use crate::summary::RowsSummary;
@@ -75,6 +76,7 @@ pub fn warnings(
              {threshold}: run `infer` with --threshold 0."
         ));
     }
+    warnings.extend(pitfall_warnings(&comparison.pitfalls));
     warnings.extend(image_warnings(&comparison.mismatches));
     if annotations.orphans > 0 {
         warnings.push(format!(
@@ -83,6 +85,35 @@ pub fn warnings(
         ));
     }
     warnings.extend(label_warnings(summary, comparison));
+    warnings
+}
+
+fn pitfall_warnings(pitfalls: &Pitfalls) -> Vec<String> {
+    let in_pixels = "`bbox` must be [x, y, width, height] in pixels";
+    let limit = format!(
+        "COCO's metric counts only {DETECTIONS_MAX} detections per image and class, so cut such \
+         images into parts"
+    );
+    let causes = [
+        (
+            &pitfalls.rotated,
+            "rotated true boxes",
+            "COCO's metric ignores the rotation, so annotate the upright boxes around them",
+        ),
+        (&pitfalls.fractional_truths, "true boxes that look like fractions", in_pixels),
+        (
+            &pitfalls.fractional_detections,
+            "detections that look like fractions",
+            "a row's `box` must be in pixels",
+        ),
+        (&pitfalls.overhanging, "true boxes far beyond the edge", in_pixels),
+        (&pitfalls.crowded, "too many objects", &limit),
+    ];
+    let mut warnings = Vec::new();
+    for (tally, cause, remedy) in causes {
+        let warning = describe(tally, "The mAP may be wrong", "image", &format!(" with {cause}"));
+        warnings.extend(warning.map(|warning| format!("{warning} Note that {remedy}.")));
+    }
     warnings
 }
 

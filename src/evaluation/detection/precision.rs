@@ -6,7 +6,7 @@ use super::matching::{
 
 /// Maximum number of detections that count per image and class, most confident first (COCO's
 /// `maxDets`).
-const DETECTIONS_MAX: usize = 100;
+pub(super) const DETECTIONS_MAX: usize = 100;
 /// Precision is sampled at the recalls 0, 0.01, … 1.
 const RECALL_POINTS: usize = 101;
 

@@ -198,3 +198,43 @@ fn random_cases_agree_with_pycocotools() {
         assert_agrees(&evaluate(&case["annotations"], rows), &case);
     }
 }
+
+/// Returns the warnings for an image of 400 x 400 pixels, with these true boxes and one detection.
+fn warn_of(truths: Vec<Value>, corners: [u16; 4]) -> String {
+    let mut truths = truths;
+    for truth in &mut truths {
+        truth["image_id"] = 1.into();
+        truth["category_id"] = 1.into();
+    }
+    let file = json!({
+        "images": [{ "id": 1, "file_name": "a.jpg" }],
+        "categories": [{ "id": 1, "name": "car" }],
+        "annotations": truths,
+    });
+    let comparison =
+        evaluate(&file, vec![("a.jpg".into(), Some(vec![found("car", 0.9, corners)]))]);
+    let mut summary = crate::tests::summary(1);
+    summary.classes = crate::Classes::Recorded(vec!["car".into()]);
+    findings::warnings(&summary, &parse(&file).unwrap(), &comparison).join("\n")
+}
+
+#[test]
+fn boxes_that_the_metric_misjudges_get_a_warning() {
+    let corners = [10, 10, 60, 40];
+    let plain = json!({ "bbox": [10, 10, 50, 30] });
+    let with = |key: &str, value| {
+        let mut truth = plain.clone();
+        truth[key] = value;
+        warn_of(vec![truth], corners)
+    };
+    assert_eq!(warn_of(vec![plain.clone(); 100], corners), "");
+    assert!(warn_of(vec![plain.clone(); 101], corners).contains("only 100 detections"));
+    assert!(with("attributes", json!({ "rotation": 90.0 })).contains("rotated"));
+    assert!(with("rotation", json!(-30)).contains("rotated"));
+    for upright in [json!({ "rotation": 0.0 }), json!({ "rotation": 180 }), json!(["parked"])] {
+        assert_eq!(with("attributes", upright), "");
+    }
+    assert!(with("bbox", json!([0.1, 0.1, 0.5, 0.3])).contains("true boxes that look like fract"));
+    assert!(with("bbox", json!([300, 300, 350, 330])).contains("beyond the edge"));
+    assert!(warn_of(vec![plain], [0, 0, 1, 1]).contains("detections that look like fractions"));
+}

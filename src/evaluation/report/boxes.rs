@@ -1,6 +1,6 @@
 //! The report of a detection job: thumbnails with their boxes.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 
 use askama::Template;
 
@@ -33,8 +33,8 @@ struct ComparisonReport<'a> {
 struct OverviewReport<'a> {
     head: Head<'a>,
     figures: Vec<Figure>,
-    /// The number of detections of each label.
-    counts: &'a BTreeMap<String, u64>,
+    /// The number of detections of each label, the most frequent label first.
+    counts: Vec<(String, u64)>,
 }
 
 /// Renders the HTML report that compares a job's detections with the ground-truth boxes.
@@ -69,5 +69,7 @@ pub(super) fn render_overview(
     };
     let tiles = Vec::from_iter(overview.gallery.images.iter().map(Tile::of_detections));
     let figures = page::draw(job, &tiles, Size::Large);
-    page::render(&OverviewReport { head, figures, counts: &overview.boxes })
+    let mut counts = Vec::from_iter(overview.boxes.clone());
+    counts.sort_by_key(|(_, count)| Reverse(*count));
+    page::render(&OverviewReport { head, figures, counts })
 }

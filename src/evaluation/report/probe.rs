@@ -21,6 +21,7 @@ const MISTAKES_MAX: usize = 48;
 struct ProbeReport<'a> {
     head: Head<'a>,
     validation: &'a Validation,
+    conflicts: Vec<Figure>,
     suspects: Vec<Figure>,
     other_mistakes: Vec<Figure>,
     labels: LabelSections<'a>,
@@ -35,9 +36,12 @@ pub fn render_probe(
 ) -> String {
     let headline = Some(validation.describe_accuracy());
     let warnings = Vec::from_iter(validation.warning());
+    let conflicts = validation.conflicts.iter().take(SUSPECTS_MAX);
+    let conflicts = Vec::from_iter(conflicts.map(|copy| Tile::of_example(&copy.file, &copy.truth)));
     page::render(&ProbeReport {
         head: Head { summary, headline, remarks: Vec::new(), warnings },
         validation,
+        conflicts: page::draw(job, &conflicts, Size::Small),
         suspects: draw(job, &validation.suspects, SUSPECTS_MAX),
         other_mistakes: draw(job, &validation.other_mistakes, MISTAKES_MAX),
         labels: LabelSections::without_mistakes(&validation.evaluation),
@@ -74,6 +78,7 @@ mod tests {
                 evaluation: Evaluator::new(0).finish(),
                 has_test_split: false,
                 leaked: 0,
+                conflicts: Vec::new(),
                 suspects: vec![suspect.clone(); count],
                 other_mistakes: Vec::new(),
             };

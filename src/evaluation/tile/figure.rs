@@ -94,17 +94,14 @@ impl Figure {
             thumbnail: thumbnail_of(tile),
             overlay: None,
             lines: Vec::new(),
-            correction: None,
+            correction: tile.correction().map(String::from),
             neighbors: Vec::new(),
         };
         match &tile.content {
             Content::Error(error) => figure.error = Some(error.clone()),
-            Content::Labels { ranking, truth } => {
+            Content::Labels { ranking, .. } => {
                 for (label, confidence) in ranking {
                     figure.lines.push(Line::new(label, percent(f64::from(*confidence))));
-                }
-                if let Some((best, _)) = ranking.first() {
-                    figure.correction = truth.clone().filter(|truth| truth != best);
                 }
             }
             Content::Detections(drawn) => {

@@ -28,6 +28,8 @@ pub(crate) struct Filter {
     pub(crate) label: Option<String>,
     /// The exclusive upper limit on the confidence.
     pub(crate) below: Option<f32>,
+    /// Whether only rows with a wrong label pass.
+    pub(crate) wants_mistakes: bool,
 }
 
 pub(super) struct Sample {
@@ -152,7 +154,10 @@ fn sample_size(output: &OutputSpec) -> usize {
 
 impl Filter {
     fn accepts(&self, tile: &Tile) -> bool {
-        // Without any condition, rows that have no predictions pass too.
+        if self.wants_mistakes && tile.correction().is_none() {
+            return false;
+        }
+        // Without a condition on them, rows that have no predictions pass too.
         if self.label.is_none() && self.below.is_none() {
             return true;
         }

@@ -22,6 +22,7 @@ pub(super) use self::library::read_json;
 use self::towers::Tower;
 use super::cache::Entry;
 use super::error::{ExportError, invalid};
+use super::shipped::NeedsPython;
 use crate::commits::Snapshot;
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::file_names::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG_FILES, OPEN_CLIP_CONFIG};
@@ -118,12 +119,8 @@ impl Checkpoint {
         self.files.values().flat_map(fs::metadata).map(|metadata| metadata.len()).sum()
     }
 
-    /// Lists the checkpoint's tensors. Returns `None` if the checkpoint must be left to Python,
-    /// because it has an adapter, an unusual pickle, two tensors of one name, or very many tensors.
-    pub(super) fn list_tensors(&self) -> Result<Option<Tensors>, ExportError> {
-        if self.files.keys().any(|name| is_adapter(name)) {
-            return Ok(None);
-        }
+    /// Lists the checkpoint's tensors, or says why the checkpoint must be left to Python.
+    pub(super) fn list_tensors(&self) -> Result<Result<Tensors, NeedsPython>, ExportError> {
         let mut all = Tensors::new();
         for (file, path) in &self.files {
             let listed = match file.rsplit('.').next() {
@@ -132,28 +129,23 @@ impl Checkpoint {
                 _ => continue,
             };
             if let Err(WeightsError::Unsupported(reason)) = listed {
-                terminal::detail(&format!("only PyTorch can read {file}, because {reason}"));
-                return Ok(None);
+                return Ok(Err(NeedsPython::Pickle { file: file.clone(), reason }));
             }
             for (name, tensor) in listed.map_err(|cause| invalid(file, cause))? {
                 if all.insert(name, tensor).is_some() || all.len() > LISTED_TENSORS_MAX {
-                    return Ok(None);
+                    return Ok(Err(NeedsPython::Tensors));
                 }
             }
         }
-        Ok(Some(all))
+        Ok(Ok(all))
     }
 
-    /// Fails if a pickle is a bomb, or is damaged, which could hide a bomb. The exporter has no
-    /// limit on its memory.
-    pub(super) fn check_pickles(&self) -> Result<(), ExportError> {
-        for (file, path) in self.files.iter().filter(|(name, _)| name.ends_with(".bin")) {
-            match list_pickle(path) {
-                Ok(_) | Err(WeightsError::Unsupported(_)) => {}
-                Err(error) => return Err(invalid(file, error)),
-            }
-        }
-        Ok(())
+    pub(super) fn has_adapter(&self) -> bool {
+        self.files.keys().any(|name| is_adapter(name))
+    }
+
+    pub(super) fn is_open_clip(&self) -> bool {
+        self.files.contains_key(OPEN_CLIP_CONFIG)
     }
 
     pub(super) fn has_text_tower(&self) -> Result<bool, ExportError> {
@@ -164,8 +156,7 @@ impl Checkpoint {
     /// Returns whether the model's text tower lacks its vocabulary. transformers would then build a
     /// tokenizer to which every word is unknown. open_clip brings its own vocabulary.
     pub(super) fn lacks_vocabulary(&self) -> Result<bool, ExportError> {
-        let is_open_clip = self.files.contains_key(OPEN_CLIP_CONFIG);
-        Ok(self.has_text_tower()? && !is_open_clip && !self.has_vocabulary())
+        Ok(self.has_text_tower()? && !self.is_open_clip() && !self.has_vocabulary())
     }
 
     fn has_vocabulary(&self) -> bool {
@@ -275,9 +266,9 @@ fn add_files(
 /// Fails if there is no checkpoint, or its configuration rules out an export.
 pub(super) fn check_directory(directory: &ModelDirectory) -> Result<Library, ExportError> {
     library::check_family(directory)?;
-    let library = Library::detect(|name| Ok(directory.has(name)))?.ok_or(ExportError::NoModel)?;
+    let library = Library::of_directory(directory)?.ok_or(ExportError::NoModel)?;
     library.check_configuration(directory)?;
-    companions::check(directory).map(|()| library)
+    companions::check(directory, library).map(|()| library)
 }
 
 /// Returns whether a repository has a checkpoint that the exporter may support, without downloading
@@ -292,7 +283,7 @@ pub(super) fn is_exportable(repository: Repository) -> Result<bool, ExportError>
         CONFIG_BYTES_MAX,
     )?;
     let files = open_directory(directory.path())?;
-    match library.check_configuration(&files).and_then(|()| companions::check(&files)) {
+    match library.check_configuration(&files).and_then(|()| companions::check(&files, library)) {
         Err(_) if repository.find_onnx_file()?.is_some() => Ok(false),
         checked => checked.map(|()| true),
     }
@@ -315,12 +306,28 @@ pub(super) fn check_text_tower(repository: Repository) -> Result<(), ExportError
 /// Downloads the configuration of a repository's checkpoint, if it has a checkpoint. Fails for a
 /// family of models that needs a prompt or a text, even without a checkpoint.
 fn fetch_configuration(repository: Repository) -> Result<Option<(Library, TempDir)>, ExportError> {
-    let library = Library::detect(|name| Ok(repository.has(name)?))?;
     let directory = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
-    let names = library.map_or(vec![CONFIG_FILES[0]], Library::configuration_files);
-    fetch(&mut Downloads::new(repository), names, directory.path(), CONFIG_BYTES_MAX)?;
-    library::check_family(&open_directory(directory.path())?)?;
+    let downloads = &mut Downloads::new(repository);
+    let library = fetch_configuration_into(directory.path(), repository, downloads)?;
     Ok(library.map(|library| (library, directory)))
+}
+
+fn fetch_configuration_into(
+    directory: &Path,
+    repository: Repository,
+    downloads: &mut Downloads,
+) -> Result<Option<Library>, ExportError> {
+    let files = open_directory(directory)?;
+    let read = |name| {
+        fetch(downloads, [name], directory, CONFIG_BYTES_MAX)?;
+        Ok(read_json(&files, name).unwrap_or_default())
+    };
+    let library = Library::detect(|name| Ok(repository.has(name)?), read)?;
+    let mut names = library.map_or(vec![CONFIG_FILES[0]], Library::configuration_files);
+    names.retain(|name| !files.has(name));
+    fetch(downloads, names, directory, CONFIG_BYTES_MAX)?;
+    library::check_family(&files)?;
+    Ok(library)
 }
 
 /// Returns the names of the model's weights file (or shard index) and of any adapter's weights
@@ -425,13 +432,11 @@ fn download_files(repository: Repository) -> Result<Entry, ExportError> {
     }
     entry.ensure(|directory| {
         terminal::detail(&format!("downloading {repository}"));
-        let has = |name: &str| Ok(repository.has(name)?);
-        let library = Library::detect(has)?.ok_or(ExportError::NoModel)?;
         let downloads = &mut Downloads::new(repository);
-        fetch(downloads, library.configuration_files(), directory, CONFIG_BYTES_MAX)?;
-        // The base model of an adapter has not been checked yet.
-        library::check_family(&open_directory(directory)?)?;
-        let weights = weights_files(library, has)?;
+        // This also checks the base model of an adapter, which has not been checked yet.
+        let library = fetch_configuration_into(directory, repository, downloads)?;
+        let library = library.ok_or(ExportError::NoModel)?;
+        let weights = weights_files(library, |name| Ok(repository.has(name)?))?;
         fetch(downloads, &weights, directory, FILE_BYTES_MAX)?;
         let names = further_files(&open_directory(directory)?, &weights)?;
         fetch(downloads, names, directory, FILE_BYTES_MAX)

@@ -143,11 +143,12 @@ impl Installer {
         let total = self.sizes().iter().sum();
         let bar = progress::steps(total, "install");
         let mut measured = Instant::now();
-        let mut measure = || {
+        let mut measure = |_: &_| {
             if measured.elapsed() > MEASURE_PERIOD {
                 bar.set_position(size_of_tree(directory).clamp(bar.position(), total - 1));
                 measured = Instant::now();
             }
+            Ok(())
         };
         for mut command in self.commands(directory) {
             let output = || log.try_clone().map_err(ExportError::io(directory));

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use dlc_inference::DeviceError;
 use dlc_model::backend::BackendError;
@@ -10,6 +11,7 @@ use dlc_protocol::scheduler::failure::Failure;
 use dlc_tokenizer::TokenizerError;
 use dlc_util::cache::CacheError;
 use dlc_util::signals::Interrupted;
+use dlc_util::units::format_bytes;
 
 use super::compare::Mismatch;
 use crate::conflict::Conflict;
@@ -185,6 +187,20 @@ pub enum ExportError {
     /// The exporter has refused the model, with this message.
     #[error("{0}")]
     Refused(String),
+    /// The exporter has exceeded this many bytes of memory.
+    #[error(
+        "the exporter needs more than {} of memory, which is too much for a checkpoint of this \
+         size: if you trust the model, load it in Python, and use `dlc.Model.from_torch`",
+        format_bytes(*.0)
+    )]
+    MemoryLimit(u64),
+    /// The exporter has exceeded this CPU time.
+    #[error(
+        "the exporter needs more than {} s of CPU time, which is too much for these texts: restore \
+         the tokenizer files of the original model",
+        .0.as_secs()
+    )]
+    TimeLimit(Duration),
     /// The exporter raised an exception, or was killed.
     #[error("the exporter failed ({reason}): see {log}")]
     Failed {

@@ -17,6 +17,7 @@ use dlc_util::signals::Interruptible;
 use super::checkpoint::Checkpoint;
 use super::confinement::{self, Installation, Interpreter};
 use super::error::ExportError;
+use super::limits::Limits;
 use super::{cache, environment};
 
 const PACKAGE: &str = "dlc_export";
@@ -72,18 +73,19 @@ pub(super) fn exporter_version() -> String {
 
 /// A subcommand of the exporter. `dlc_export/__main__.py` describes each subcommand.
 #[derive(Clone, Copy)]
-pub(super) enum Task {
+pub(super) enum Task<'a> {
     Check,
     Export,
-    EmbedTexts,
+    /// The work directory must have a file with these texts.
+    EmbedTexts(&'a [String]),
 }
 
-impl Task {
+impl Task<'_> {
     fn name(self) -> &'static str {
         match self {
             Task::Check => "check",
             Task::Export => "export",
-            Task::EmbedTexts => "embed-texts",
+            Task::EmbedTexts(_) => "embed-texts",
         }
     }
 }
@@ -96,12 +98,15 @@ pub(super) fn run(
     work: &Path,
     clock: &mut StepClock,
 ) -> Result<(), ExportError> {
-    checkpoint.check_pickles()?;
     let source = &work.join(CHECKPOINT_DIRECTORY);
     checkpoint.link_into(source).map_err(ExportError::io(source))?;
     unpack(&work.join(PACKAGE)).map_err(ExportError::io(work))?;
     confinement::warn_if_incomplete();
-    let mut exporter = Exporter { clock, checkpoint, work, log: log_path(display_name)? };
+    let limits = match task {
+        Task::Check | Task::Export => Limits::of_export(checkpoint.bytes()),
+        Task::EmbedTexts(texts) => Limits::of_texts(checkpoint.bytes(), texts),
+    };
+    let mut exporter = Exporter { clock, checkpoint, work, limits, log: log_path(display_name)? };
     let interpreter = exporter.choose_interpreter()?;
     exporter.clock.begin("loading the model in Python");
     exporter.run(&interpreter, task)
@@ -112,6 +117,7 @@ struct Exporter<'a> {
     clock: &'a mut StepClock,
     checkpoint: &'a Checkpoint,
     work: &'a Path,
+    limits: Limits,
     log: PathBuf,
 }
 
@@ -183,11 +189,12 @@ impl Exporter<'_> {
         command.stderr(File::create(log).map_err(ExportError::io(log))?);
         let messages = File::open(&path).map_err(ExportError::io(&path))?;
         let mut shown = 0;
-        let status = wait(&mut command, directory, || {
+        let status = wait(&mut command, directory, |child| {
             for step in read_lines(&messages, "step: ").into_iter().skip(shown) {
                 self.clock.begin(&step);
                 shown += 1;
             }
+            self.limits.check(child.usage())
         })?;
         let error = match read_lines(&messages, "refused: ").pop() {
             Some(reason) => Some(ExportError::Refused(reason)),
@@ -229,14 +236,15 @@ pub(super) fn log_path(subject: &str) -> Result<PathBuf, ExportError> {
     cache::file("logs", &format!("{name}.log"))
 }
 
-/// Runs `command`, and calls `poll` regularly until it ends. Ctrl-C kills it.
+/// Runs `command`, and calls `poll` regularly until it ends. Ctrl-C kills it, and so does an error
+/// of `poll`.
 ///
 /// The command runs in `directory`, which must not hold untrusted files. Python imports modules
 /// from its working directory, and relative entries of `PATH` and `PYTHONPATH` lead there too.
 pub(super) fn wait(
     command: &mut Command,
     directory: &Path,
-    mut poll: impl FnMut(),
+    mut poll: impl FnMut(&TiedChild) -> Result<(), ExportError>,
 ) -> Result<ExitStatus, ExportError> {
     let interruptible = Interruptible::begin();
     let program = PathBuf::from(command.get_program());
@@ -245,7 +253,7 @@ pub(super) fn wait(
         TiedChild::spawn(command.current_dir(directory).stdin(Stdio::null())).map_err(failed)?;
     loop {
         let status = child.try_wait().map_err(failed)?;
-        poll();
+        poll(&child)?;
         interruptible.check()?;
         match status {
             Some(status) => return Ok(status),
@@ -256,7 +264,7 @@ pub(super) fn wait(
 
 /// Returns whether the program exists, and ends with status 0. Its output is discarded.
 pub(super) fn succeeds(command: &mut Command, directory: &Path) -> Result<bool, ExportError> {
-    match wait(command.stdout(Stdio::null()).stderr(Stdio::null()), directory, || {}) {
+    match wait(command.stdout(Stdio::null()).stderr(Stdio::null()), directory, |_| Ok(())) {
         Ok(status) => Ok(status.success()),
         Err(ExportError::Spawn { .. }) => Ok(false),
         Err(interrupted) => Err(interrupted),

@@ -16,7 +16,9 @@ mod tensors;
 #[cfg(test)]
 mod tests;
 mod text_tower;
+mod timm_wrapper;
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -25,8 +27,9 @@ use std::path::Path;
 use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_protocol::model::{HubCommit, OutputKind};
 use dlc_protocol::types::Digest;
-use dlc_util::terminal::detail;
-use dlc_weights::Tensors;
+use dlc_tokenizer::TokenizerError;
+use dlc_util::progress;
+use dlc_weights::{Tensors, Unsupported};
 use flate2::read::GzDecoder;
 use serde::Deserialize;
 use serde_json::Value;
@@ -92,9 +95,35 @@ impl fmt::Display for Library {
     }
 }
 
-/// Why a checkpoint cannot use a certain shipped graph.
+/// Why no shipped graph can run a checkpoint. Each message continues "MODEL needs Python, because".
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NeedsPython {
+    #[error("dlc ships no graph for its architecture")]
+    Architecture,
+    #[error("it is in the format of open_clip")]
+    OpenClip,
+    #[error("it has an adapter")]
+    Adapter,
+    #[error("only PyTorch can read its {file}: {reason}")]
+    Pickle { file: String, reason: Unsupported },
+    #[error("it has two tensors of one name, or very many tensors")]
+    Tensors,
+    #[error("it cannot use the shipped graph of {repository}: {difference}")]
+    Differs { repository: String, difference: Difference },
+    #[error("dlc cannot reproduce its tokenizer: {0}")]
+    Tokenizer(String),
+}
+
+impl NeedsPython {
+    /// Tells the user why `model` needs Python, before that is looked for or installed.
+    pub(super) fn announce(&self, model: &str) {
+        progress::notice(&format!("{model} needs Python, because {self}"));
+    }
+}
+
+/// Why a checkpoint cannot use a certain shipped graph, in the order of the comparison.
 #[derive(Debug, PartialEq, thiserror::Error)]
-enum Difference {
+pub(super) enum Difference {
     #[error("its setting {0:?} is different or unknown")]
     Setting(String),
     #[error("its tensor {0:?} is different, missing or unknown")]
@@ -103,6 +132,18 @@ enum Difference {
     Classes,
     #[error("its preprocessing is unusual: {0}")]
     Preprocessing(String),
+}
+
+impl Difference {
+    /// Returns how many steps of the comparison the checkpoint has passed.
+    fn passed_steps(&self) -> u8 {
+        match self {
+            Difference::Setting(_) => 0,
+            Difference::Tensor(_) => 1,
+            Difference::Classes => 2,
+            Difference::Preprocessing(_) => 3,
+        }
+    }
 }
 
 /// A popular model that needs no Python.
@@ -166,30 +207,39 @@ pub(super) struct ShippedCheckpoint {
     tensors: Tensors,
 }
 
-/// Finds the shipped graph that fits `checkpoint`. Returns `None` if it needs the exporter.
-pub(super) fn find(checkpoint: &Checkpoint) -> Result<Option<ShippedCheckpoint>, ExportError> {
-    let config = read_json(&checkpoint.directory, CONFIG_FILES[0])?;
+/// Finds the shipped graph that fits `checkpoint`, or says why it needs the exporter.
+pub(super) fn find(
+    checkpoint: &Checkpoint,
+) -> Result<Result<ShippedCheckpoint, NeedsPython>, ExportError> {
+    if checkpoint.is_open_clip() {
+        return Ok(Err(NeedsPython::OpenClip));
+    }
+    if checkpoint.has_adapter() {
+        return Ok(Err(NeedsPython::Adapter));
+    }
+    let config = timm_wrapper::unwrap_config(read_json(&checkpoint.directory, CONFIG_FILES[0])?);
     let mut family = unpack();
     family.retain(|graph| settings::is_same_family(&graph.spellings[0], &config));
     if family.is_empty() {
-        return Ok(None);
+        return Ok(Err(NeedsPython::Architecture));
     }
-    let Some(tensors) = checkpoint.list_tensors()? else { return Ok(None) };
+    let tensors = match checkpoint.list_tensors()? {
+        Ok(tensors) => timm_wrapper::unwrap_tensors(tensors),
+        Err(reason) => return Ok(Err(reason)),
+    };
     let processor = read_processor_file(&checkpoint.directory).map_err(PrepareError::from)?;
     let processor = processor.map(|file| file.value).unwrap_or_default();
     let mut differences = Vec::new();
     for mut graph in family {
         match graph.fit(&config, &processor, &tensors) {
-            Ok(()) => return Ok(Some(ShippedCheckpoint { graph, config, tensors })),
+            Ok(()) => return Ok(Ok(ShippedCheckpoint { graph, config, tensors })),
             Err(difference) => differences.push((graph.repository, difference)),
         }
     }
-    for (repository, difference) in differences {
-        detail(&format!(
-            "the model cannot use the shipped graph of {repository}, because {difference}"
-        ));
-    }
-    Ok(None)
+    // The graph that comes closest shows what the user would have to change.
+    differences.sort_by_key(|(_, difference)| Reverse(difference.passed_steps()));
+    let (repository, difference) = differences.swap_remove(0);
+    Ok(Err(NeedsPython::Differs { repository, difference }))
 }
 
 impl ShippedGraph {
@@ -247,17 +297,22 @@ impl ShippedCheckpoint {
         self.graph.description.prepare(&file, cache, &ObservedOutputs::new(), path, revision)
     }
 
-    /// Embeds `texts` with the text tower. Returns `None` if only Python can do that.
+    /// Embeds `texts` with the text tower, or says why only Python can do that.
     pub(super) fn embed_texts(
         &self,
         checkpoint: &Checkpoint,
         texts: &[String],
-    ) -> Result<Option<TextEmbeddings>, ExportError> {
-        let Some(tower) = &self.graph.text_tower else { return Ok(None) };
-        let Some(tokens) = tower.tokenize(checkpoint, &self.config, texts)? else {
-            return Ok(None);
+    ) -> Result<Result<TextEmbeddings, NeedsPython>, ExportError> {
+        let Some(tower) = &self.graph.text_tower else {
+            return Ok(Err(NeedsPython::Architecture));
         };
-        tower.embed(&self.graph.text_onnx, &self.tensors, &tokens).map(Some)
+        match tower.tokenize(checkpoint, &self.config, texts) {
+            Ok(tokens) => tower.embed(&self.graph.text_onnx, &self.tensors, &tokens).map(Ok),
+            Err(ExportError::Tokenizer(TokenizerError::Unsupported(reason))) => {
+                Ok(Err(NeedsPython::Tokenizer(reason)))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Says which weights the model uses, and with which weights its graph was verified. The text

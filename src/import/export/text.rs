@@ -133,13 +133,13 @@ fn embed(
         return Err(ExportError::NoTokenizer);
     }
     let embeddings = match shipped::find(checkpoint)? {
-        Some(shipped) => shipped.embed_texts(checkpoint, texts)?,
-        None => None,
+        Ok(shipped) => shipped.embed_texts(checkpoint, texts)?,
+        Err(reason) => Err(reason),
     };
-    let embeddings = match embeddings {
-        Some(embeddings) => embeddings,
-        None => embed_in_python(checkpoint, display_name, texts)?,
-    };
+    let embeddings = embeddings.or_else(|reason| {
+        reason.announce(display_name);
+        embed_in_python(checkpoint, display_name, texts)
+    })?;
     checkpoint.check_unchanged()?;
     Ok(embeddings)
 }
@@ -149,8 +149,6 @@ fn embed_in_python(
     display_name: &str,
     texts: &[String],
 ) -> Result<TextEmbeddings, ExportError> {
-    // Python has no limits, so the tokenizer is tried within limits first.
-    dlc_tokenizer::check(&checkpoint.read_tokenizer()?, texts)?;
     let mut clock = StepClock::new(format!("embedding texts with {display_name}"), 1);
     // The exporter puts a second temporary directory beside its work directory.
     let parent = dirs::temporary().map_err(ExportError::io(std::env::temp_dir()))?;
@@ -158,7 +156,7 @@ fn embed_in_python(
     let list = serde_json::json!(texts).to_string();
     let written = fs::create_dir(work).and_then(|()| fs::write(work.join(INPUT_FILE), list));
     written.map_err(ExportError::io(work))?;
-    python::run(python::Task::EmbedTexts, display_name, checkpoint, work, &mut clock)?;
+    python::run(python::Task::EmbedTexts(texts), display_name, checkpoint, work, &mut clock)?;
     read_embeddings(work, texts.len())
 }
 

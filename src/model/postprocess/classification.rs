@@ -14,6 +14,7 @@ use ndarray::Array2;
 use serde::{Deserialize, Serialize};
 
 use super::budget::Budget;
+use super::class_names::ClassNames;
 use super::embedding::{self, Embedding};
 use super::{
     LABELED_ITEM_BYTES, OutputError, Postprocessor, StopSignal, label_of, selected_output, tensor,
@@ -286,33 +287,24 @@ pub fn ranking(outcome: &Outcome) -> Result<Vec<Prediction>, &str> {
     Ok(ranking)
 }
 
-/// Compares the rows of a classification job with their true labels. An error row counts as a wrong
-/// prediction, and jobs with other tasks count nothing. [`Accuracy::classes`] stays empty.
-pub fn accuracy(spec: &OutputSpec, rows: &[Row]) -> Accuracy {
+/// Compares the rows of a classification job with their true labels. `labels` are the model's. An
+/// error row counts as a wrong prediction, and jobs with other tasks count nothing.
+pub fn accuracy(spec: &OutputSpec, rows: &[Row], labels: &[String]) -> Accuracy {
     let mut accuracy = Accuracy::default();
     if !spec.kind.is_classifier() {
         return accuracy;
     }
+    let names = ClassNames::new(labels);
+    let mut truths = HashSet::new();
     for row in rows {
-        if let Some(truth) = &row.truth {
-            let predicted = prediction(&row.outcome).ok().flatten();
-            accuracy.labelled += 1;
-            accuracy.correct += u64::from(predicted.is_some_and(|(label, _)| label == *truth));
+        let Some(truth) = &row.truth else { continue };
+        let predicted = prediction(&row.outcome).ok().flatten();
+        let is_correct = predicted.is_some_and(|(label, _)| label == names.translate(truth));
+        accuracy.labelled += 1;
+        accuracy.correct += u64::from(is_correct);
+        if truths.insert(truth) {
+            accuracy.classes.add(truth, names.find(truth).is_some());
         }
     }
     accuracy
-}
-
-/// Returns a test of whether a model with these `labels` can predict a label.
-///
-/// A model without labels predicts class indexes, so the test then accepts any such number.
-pub fn can_predict(labels: &[String]) -> impl Fn(&str) -> bool {
-    let known: HashSet<&str> = labels.iter().map(String::as_str).collect();
-    move |label| {
-        if known.is_empty() {
-            label.parse::<u32>().is_ok_and(|number| number.to_string() == label)
-        } else {
-            known.contains(label)
-        }
-    }
 }

@@ -117,8 +117,9 @@ fn accuracy_counts_error_rows_as_wrong_and_ignores_rows_without_truth() {
         truth: truth.map(String::from),
         outcome,
     });
-    assert_eq!(accuracy(&spec, &rows), Accuracy { correct: 1, labelled: 3, ..Accuracy::default() });
-    assert_eq!(accuracy(&OutputSpec::embedding(), &rows), Accuracy::default());
+    let Accuracy { correct, labelled, .. } = accuracy(&spec, &rows, &[]);
+    assert_eq!((correct, labelled), (1, 3));
+    assert_eq!(accuracy(&OutputSpec::embedding(), &rows, &[]), Accuracy::default());
 }
 
 #[test]

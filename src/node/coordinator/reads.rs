@@ -244,6 +244,7 @@ impl Coordinator {
             info: self.scheduler.info(job, ctx.now, ctx.uptime()),
             stats: self.scheduler.stats(job, ctx.now, ctx.uptime()),
             loading: self.scheduler.explain_loading(job, ctx.now),
+            held_back_by: ctx.state.jobs.held_back_by(job, ctx.uptime()),
             task_times: job.task_times.clone(),
             stages: job.stages.clone(),
             member_count: ctx.view.members.len(),

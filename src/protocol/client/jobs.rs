@@ -10,7 +10,7 @@ use crate::model::precision::{ArithmeticChoices, Precision};
 use crate::parts::{PartsProgress, PartsSpec, RunSummary};
 use crate::results::FileLocation;
 use crate::source::omissions::{Omissions, Tally};
-use crate::types::{Digest, JobId, ModelName, NodeId};
+use crate::types::{Digest, JobId, ModelName, NodeId, WallTime};
 
 /// The lifecycle state of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,10 @@ pub struct JobInfo {
     pub precision: Precision,
     /// The job's lifecycle state.
     pub status: JobStatus,
+    /// When the job was submitted.
+    pub submitted: WallTime,
+    /// When the job has ended, if it has.
+    pub ended: Option<WallTime>,
     /// The batch size: the maximum number of inputs per task.
     pub batch: u32,
     /// The job's fair-share weight relative to other jobs.
@@ -133,6 +137,8 @@ pub struct JobSummary {
     pub stats: JobStats,
     /// Which load of a model holds the job up on some or all nodes, as text for the user.
     pub loading: Option<String>,
+    /// The job to whose rate fairness holds this job, or has held it for most of its run.
+    pub held_back_by: Option<JobId>,
     /// The durations of the job's finished tasks.
     pub task_times: TaskTimes,
     /// The time that the job's tasks have spent in each stage.
@@ -165,6 +171,10 @@ impl JobSummary {
     /// Estimates the remaining time of a running job from its throughput over the last 10 s.
     pub fn seconds_left(&self) -> Option<u64> {
         if self.info.status != JobStatus::InProgress || self.stats.rate_10s <= 0.0 {
+            return None;
+        }
+        // The job will become much faster when the other job ends.
+        if self.held_back_by.is_some() {
             return None;
         }
         let inputs_left = self.expected_total()?.saturating_sub(self.stats.count);

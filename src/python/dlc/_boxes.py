@@ -24,7 +24,7 @@ class ClassColors(dict[str, str]):
         if index < len(COLORS):
             self[label] = COLORS[index]
         else:
-            self[label] = f"hsl({index * _GOLDEN_ANGLE % 360:.1f}, 100%, {42 + index % 2 * 16}%)"
+            self[label] = f"hsl({index * _GOLDEN_ANGLE % 360:.1f}, 100%, {70 + index % 2 * 12}%)"
         return self[label]
 
 

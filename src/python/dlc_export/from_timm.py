@@ -1,6 +1,7 @@
 """Loads a directory that timm has saved, with timm's own evaluation transform and labels."""
 
 import json
+import re
 
 import timm
 import timm.data
@@ -9,6 +10,11 @@ from . import Refusal, adapters
 from .convert import Graph
 from .outputs import to_labels
 from .pipeline import Pipeline, classifier_settings
+
+# The architectures and tags under which timm has the image towers of CLIP and its relatives, and
+# the lengths of their embeddings.
+TOWER_NAMES = re.compile("clip|_pe_core_")
+EMBEDDING_LENGTHS = {384, 512, 640, 768, 1024, 1152, 1280}
 
 
 def load(directory):
@@ -20,7 +26,10 @@ def load(directory):
             f"timm {timm.__version__} does not know the architecture {architecture}: set "
             "DLC_PYTHON to a Python with a version that does"
         )
-    model = timm.create_model(f"local-dir:{directory}", pretrained=True, exportable=True).eval()
+    # transformers saves a backbone without its head, but with the number of its classes.
+    options = {"num_classes": 0} if config.get("architectures") == ["TimmWrapperModel"] else {}
+    name = f"local-dir:{directory}"
+    model = timm.create_model(name, pretrained=True, exportable=True, **options).eval()
     # With a PEFT adapter, `original` runs it as PEFT does, and `model` has it merged for the
     # export.
     original, model = adapters.apply(model, directory)
@@ -31,7 +40,7 @@ def load(directory):
     def preprocess(image):
         return transform(image.convert(mode))
 
-    if model.num_classes == 0:
+    if model.num_classes == 0 or is_projection(model, architecture):
         graph = Graph(model, embed)
         return graph, Pipeline(Graph(original, embed).run, preprocess, "embedding")
     settings = classifier_settings(
@@ -43,6 +52,21 @@ def load(directory):
     # `original`, through `settings`, except for a regression, which has none.
     graph = Graph(model, classify)
     return graph, Pipeline(graph.run, preprocess, **settings)
+
+
+def is_projection(model, architecture):
+    """Returns whether the head of `model` projects to CLIP's embeddings, instead of classifying.
+
+    timm stores that projection as a head, with an unnamed class for each dimension.
+    """
+    name = f"{architecture}.{model.pretrained_cfg.get('tag')}"
+    if not TOWER_NAMES.search(name) or model.num_classes not in EMBEDDING_LENGTHS:
+        return False
+    # Fine-tuning on ImageNet has replaced the projection.
+    if "_ft_in" in name:
+        return False
+    labels = enumerate(labels_of(model))
+    return all(label in (str(index), f"LABEL_{index}") for index, label in labels)
 
 
 def embed(model, pixel_values):

@@ -32,6 +32,8 @@ impl Scheduler {
             digest: job.model.digest,
             precision: job.spec.model.precision,
             status: job.status(self.has_started(job.id)),
+            submitted: job.submitted,
+            ended: job.completed,
             batch: job.spec.batch_size.unwrap_or_else(|| automatic_batch(job, &self.nodes)),
             weight: job.spec.weight,
             dataset: job.spec.dataset.clone(),

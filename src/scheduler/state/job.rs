@@ -86,7 +86,7 @@ pub struct Job {
     /// part that is still in `parts` has its own counts.
     pub(super) error_causes: Tally,
     /// [`Jobs::uptime`](super::Jobs::uptime) at submission.
-    submitted_uptime: Duration,
+    pub(super) submitted_uptime: Duration,
     /// The cluster's uptime when the job got its newest row.
     pub(super) last_row_uptime: Duration,
     /// The cluster's uptime when the job last listed inputs, got a row or stored a file, or when a

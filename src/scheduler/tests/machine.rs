@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use dlc_protocol::metrics::stages::Stage;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::parts::{
     AccessFault, InspectionReply, InspectionRequest, MarkerId, Observation, RunId, Sight,
@@ -275,13 +276,17 @@ impl Machine {
 
     /// Ends the running task.
     pub(super) fn finish(&mut self, now: Time) {
-        let (task, _) = self.task.take().unwrap_or_else(|| panic!("{} has no task", self.name));
+        let (task, started) =
+            self.task.take().unwrap_or_else(|| panic!("{} has no task", self.name));
         let mut rows = Vec::new();
         for input in &task.inputs {
             rows.push((input.index, self.compute(task.job, input.index)));
         }
         self.last_task_end = Some(now);
-        self.worker.handle_result(now, TaskResult::new(task.id, rows, self.settings.waited));
+        let mut result = TaskResult::new(task.id, rows, self.settings.waited);
+        result.duration = now.since(started);
+        result.stages.add(Stage::Inference, result.duration);
+        self.worker.handle_result(now, result);
     }
 
     fn compute(&mut self, job: JobId, input: u32) -> Outcome {

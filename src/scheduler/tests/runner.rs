@@ -284,6 +284,7 @@ impl Runner {
     /// |---|---|
     /// | `parallelism=N` | How many images a node computes at once, from its next start on. |
     /// | `query=TIME` | The time per image. Without it, a task runs until `finish`. |
+    /// | `slow_job=JOB` | The images of this job take ten times as long. |
     /// | `read=TIME` | The time for a range of a shard, by default 10 ms. |
     /// | `waited=TIME` | How long each task says that it has waited for files. |
     /// | `row=BYTES` | The size of each row. |
@@ -300,6 +301,7 @@ impl Runner {
             match (key.as_str(), value.as_str()) {
                 ("parallelism", count) => settings.parallelism = count.parse()?,
                 ("query", time) => settings.query_time = Some(time.parse::<Span>()?.0),
+                ("slow_job", job) => settings.job_factors = [(job.parse()?, 10)].into(),
                 ("read", time) => settings.read_time = time.parse::<Span>()?.0,
                 ("waited", time) => settings.waited = time.parse::<Span>()?.0,
                 ("row", bytes) => settings.row = Some(row(vec![1; bytes.parse()?])),
@@ -520,6 +522,8 @@ fn stats(cluster: &Cluster) -> Vec<String> {
             estimate.unwrap_or_default(),
             stats.rate_10s
         ));
+        let other = cluster.jobs.held_back_by(job, cluster.jobs.uptime);
+        lines.extend(other.map(|other| format!("job {} is held to job {other}", job.id)));
     }
     lines
 }

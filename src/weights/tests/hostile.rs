@@ -39,14 +39,16 @@ fn a_pickle_that_calls_os_system_runs_nothing() {
 }
 
 #[test]
-fn bombs_do_not_reach_the_exporter() {
+fn a_bomb_is_refused_or_left_to_the_exporter() {
     for (description, bytes) in bombs() {
         let error = refusal(&bytes);
-        if description.contains("understates") {
-            assert!(matches!(error, WeightsError::Damaged), "{description}: {error}");
-        } else {
-            assert!(matches!(error, WeightsError::Bomb(_)), "{description}: {error}");
-        }
+        let is_expected = match error {
+            // Nothing is decompressed here, and the exporter's memory has a limit.
+            WeightsError::Unsupported(_) => description.contains("compressed"),
+            WeightsError::Damaged => description.contains("overlapping"),
+            _ => matches!(error, WeightsError::Bomb(_)),
+        };
+        assert!(is_expected, "{description}: {error}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! Formats an [`Evaluation`] for a terminal. The length does not depend on the number of classes.
 
+use dlc_evaluation::linear_probe::Conflict;
 use dlc_evaluation::metrics::{Evaluation, Mistake, OTHER, percent};
 use dlc_util::terminal;
 use indicatif::HumanCount;
@@ -90,6 +91,19 @@ pub(crate) fn mistakes<'a>(
         lines += &format!("\n  {}", single_line(&line));
     }
     if lines.is_empty() { None } else { Some(format!("{title}:{lines}")) }
+}
+
+/// Lists the first few copies with different labels. Returns `None` if there are none.
+pub(crate) fn conflicts(conflicts: &[Conflict]) -> Option<String> {
+    if conflicts.is_empty() {
+        return None;
+    }
+    let mut text = format!("{} images have a copy with another label, such as:", conflicts.len());
+    for Conflict { file, truth } in conflicts.iter().take(MISTAKES_SHOWN_MAX) {
+        let file = dlc_protocol::source::address::redact(file);
+        text += &format!("\n  {}", single_line(&format!("{file}: {truth}")));
+    }
+    Some(text)
 }
 
 fn single_line(text: &str) -> String {

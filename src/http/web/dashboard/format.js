@@ -1,7 +1,8 @@
 // Formatting of numbers, sizes, durations and jobs.
 
 const BYTE_UNITS = ["bytes", "kB", "MB", "GB", "TB"];
-const JOB_COLORS = ["#3b82c4", "#d9822b", "#2c9a6a", "#a05fb4", "#c94f4f", "#7a8b2f"];
+// Red is left out, because it marks failures.
+const JOB_COLORS = ["#3b82c4", "#d9822b", "#2c9a6a", "#a05fb4", "#1a9fb0", "#7a8b2f"];
 
 export const formatNumber = (value) =>
   value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });

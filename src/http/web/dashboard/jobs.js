@@ -62,10 +62,14 @@ function compactRow(job) {
   return jobRow(job, "job compact", ...children, ...problem(job, "waits"));
 }
 
+function outlook(job) {
+  if (job.held_back_by != null) return `, held to the rate of job ${job.held_back_by}`;
+  return job.eta_s == null ? "" : `, ${formatDuration(job.eta_s)} left`;
+}
+
 function detailedRow(job) {
   const progress = `${formatNumber(job.count)} of ${formatTotal(job)}${details(job)}`;
-  const remaining = job.eta_s == null ? "" : `, ${formatDuration(job.eta_s)} left`;
-  const times = `${formatDuration(job.seconds)} so far${remaining}`;
+  const times = `${formatDuration(job.seconds)} so far${outlook(job)}`;
   const nodes = formatList(job.assigned_nodes, ", ", NODES_NAMED);
   return jobRow(
     job,

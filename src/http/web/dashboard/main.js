@@ -56,7 +56,7 @@ function render(status) {
   renderJobs(status);
   renderRates(status.rates, status.jobs);
   renderFiles(status.files);
-  renderEvents(status.events, status.event_topics);
+  renderEvents(status);
   renderHealth(status, departed);
 }
 

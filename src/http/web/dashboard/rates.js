@@ -17,25 +17,67 @@ const NODES_NAMED = 3;
 /** Only the latest incidents get a label, each in a row of its own. The others have a tooltip. */
 const LABELS_MAX = 4;
 const LABEL_HEIGHT = 14;
+/** The chart's scale suits the rates of this recent time. Higher rates leave the chart. */
+const SCALE_WINDOW_MS = 30_000;
 
-const weightedRate = (job) => job.rate_10s / job.weight;
+/** Returns the rate at the top of the chart, which suits the running jobs if there are any. */
+function chooseScale(chart, running) {
+  const ofRunning = running.flatMap((job) => chart.jobs[job.job] ?? []);
+  const recent = ofRunning.filter((sample) => sample.age_ms < SCALE_WINDOW_MS);
+  if (!recent.length) {
+    const samples = Object.values(chart.jobs).flat();
+    return 1.15 * Math.max(1, ...samples.map((sample) => sample.rate));
+  }
+  // A job that ran alone a moment ago was much faster than it is now, and must not set the scale.
+  const current = Math.max(...running.map((job) => chart.jobs[job.job]?.at(-1).rate ?? 0));
+  const highest = Math.max(...recent.map((sample) => sample.rate));
+  const top = current > 0 ? Math.min(highest, 1.5 * current) : highest;
+  return 1.15 * top || 1;
+}
 
-function fairnessBand(running, { width, y }) {
-  if (running.length < 2) return [];
-  const mean = running.reduce((sum, job) => sum + weightedRate(job), 0) / running.length;
-  const top = y(1.05 * mean);
-  const height = y(0.95 * mean) - top;
+/** Returns the mean rate at each time when several jobs ran, as samples from the oldest on. */
+function meanRates(chart) {
+  const byAge = Map.groupBy(Object.values(chart.jobs).flat(), (sample) => sample.age_ms);
+  const means = [];
+  for (const [age_ms, samples] of byAge) {
+    if (samples.length < 2) continue;
+    const sum = samples.reduce((total, sample) => total + sample.rate, 0);
+    means.push({ age_ms, rate: sum / samples.length });
+  }
+  return means.sort((a, b) => b.age_ms - a.age_ms);
+}
+
+/** Divides `samples` at each gap in time. */
+function splitAtGaps(samples) {
+  const runs = [];
+  for (const [index, sample] of samples.entries()) {
+    const isConnected = index > 0 && samples[index - 1].age_ms - sample.age_ms < GAP_MS;
+    if (isConnected) runs.at(-1).push(sample);
+    else runs.push([sample]);
+  }
+  return runs;
+}
+
+/** Returns the coordinates of `samples` for an SVG path, with each rate multiplied by `factor`. */
+function points(samples, { x, y }, factor = 1) {
+  const point = ({ age_ms, rate }) => `${x(age_ms).toFixed(1)},${y(factor * rate).toFixed(1)}`;
+  return samples.map(point).join(" ");
+}
+
+function fairnessBand(chart, axes) {
+  const runs = splitAtGaps(meanRates(chart));
+  if (!runs.length) return [];
+  const outline = (run) => `M${points(run, axes, 1.05)} ${points(run.toReversed(), axes, 0.95)}Z`;
+  const fill = { fill: "var(--accent)", opacity: 0.2 };
+  const legend = "band: equal rates, within 10 %";
   return [
-    svgElement("rect", { x: 0, y: top, width, height, fill: "var(--accent)", opacity: 0.15 }),
-    svgElement("text", { x: 4, y: top - 4 }, "equal rates, within 10 %"),
+    svgElement("path", { class: "band", d: runs.map(outline).join(""), ...fill }),
+    svgElement("text", { x: axes.width / 2, y: HEIGHT - 4, "text-anchor": "middle" }, legend),
   ];
 }
 
-function jobLine(id, samples, { x, y }) {
-  const commands = samples.map(({ age_ms, rate }, index) => {
-    const isConnected = index > 0 && samples[index - 1].age_ms - age_ms < GAP_MS;
-    return `${isConnected ? "L" : "M"}${x(age_ms).toFixed(1)},${y(rate).toFixed(1)}`;
-  });
+function jobLine(id, samples, axes) {
+  const commands = splitAtGaps(samples).map((run) => `M${points(run, axes)}`);
   const stroke = { fill: "none", stroke: jobColor(id), "stroke-width": 2 };
   return svgElement("path", { d: commands.join(""), "data-job": id, ...stroke });
 }
@@ -75,7 +117,7 @@ function incidentLine(marks, row, { x, width }) {
   return group;
 }
 
-/** Draws `chart`, the response of `/api/rates`, with a band around the current rates of `jobs`. */
+/** Draws `chart`, the response of `/api/rates`, at a scale that suits the running `jobs`. */
 export function renderRates(chart, jobs) {
   const running = jobs.filter((job) => job.status === "IN_PROGRESS");
   const series = Object.entries(chart.jobs);
@@ -84,8 +126,7 @@ export function renderRates(chart, jobs) {
   $("rates-title").hidden = isEmpty;
   if (isEmpty) return;
   const width = $("rates").clientWidth || 600;
-  const rates = series.flatMap(([, samples]) => samples.map((sample) => sample.rate));
-  const rateMax = 1.15 * Math.max(1, ...rates);
+  const rateMax = chooseScale(chart, running);
   const x = (age) => width - (width * age) / WINDOW_MS;
   const y = (rate) => PLOT_BOTTOM - ((PLOT_BOTTOM - PLOT_TOP) * rate) / rateMax;
   const gridLine = (rate) =>
@@ -93,7 +134,7 @@ export function renderRates(chart, jobs) {
   $("rates").setAttribute("viewBox", `0 0 ${width} ${HEIGHT}`);
   $("rates").replaceChildren(
     ...[0, rateMax / 2, rateMax].map(gridLine),
-    ...fairnessBand(running, { width, y }),
+    ...fairnessBand(chart, { width, x, y }),
     ...series.map(([id, samples]) => jobLine(id, samples, { x, y })),
     ...groupIncidents(chart.marks).map((marks, row) => incidentLine(marks, row, { x, width })),
     svgElement("text", { x: 4, y: HEIGHT - 4 }, "5 min ago"),

@@ -46,10 +46,11 @@ function nodeTable({ nodes, model, arithmetic }, devices) {
     const loaded = devices.find((entry) => entry.node === node.name && entry.model === model);
     const device = loaded?.device.replace(/^the /, "") ?? (node.gpu ? "GPU" : "CPU");
     const counts = [node.images, node.rate ?? 0].map(formatNumber);
-    return [node.name, device, arithmetic[node.name], ...counts, formatPercent(node.busy ?? 0)];
+    const hardware = `${device}, ${arithmetic[node.name]}`;
+    return [node.name, hardware, ...counts, formatPercent(node.busy ?? 0)];
   };
   const sorted = nodes.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  return table(["Node", "Device", "Arithmetic", "Images", "Images/s", "Busy"], sorted.map(cells));
+  return table(["Node", "Device", "Images", "Images/s", "Busy"], sorted.map(cells));
 }
 
 function arithmeticNotes({ arithmetic_reasons }) {

@@ -37,6 +37,14 @@ function describeProgress(job) {
   return parts.join(" · ");
 }
 
+function describeFairShare(job) {
+  if (job.held_back_by == null) return "";
+  const cause = "because jobs get rates in proportion to their weights";
+  if (hasEnded(job)) return `It was held to the rate of job ${job.held_back_by}, ${cause}.`;
+  const remedy = `\`dlc weight ${job.job} W\` gives it more`;
+  return `It is held to the rate of job ${job.held_back_by}, ${cause}: ${remedy}.`;
+}
+
 function renderProgress(job) {
   const state = job.status.toLowerCase().replace("_", " ");
   const subject = job.dataset == null ? job.type : `${job.type} on ${formatDataset(job)}`;
@@ -46,6 +54,7 @@ function renderProgress(job) {
     element("p", {}, element("b", { id: "job-state" }, state), " · ", subject),
     element("progress", { max: expectedTotal(job) || 1, value: job.count, ariaLabel: "Progress" }),
     element("p", { className: "dim" }, describeProgress(job)),
+    element("p", { hidden: job.held_back_by == null }, describeFairShare(job)),
     element("p", { className: "warn" }, job.problem ? `${verb}: ${job.problem}` : ""),
   );
 }
@@ -80,6 +89,7 @@ export function renderJob(id, status) {
   renderProgress(job);
   if (!token) return setNotice(NO_TOKEN);
   renderActions(job);
+  $("mistakes-filter").hidden = job.accuracy == null;
   $("tiles").classList.toggle("unjudged", job.accuracy == null);
   refreshResults();
   if (!isLoadingDetails) loadDetails(id, status.devices);

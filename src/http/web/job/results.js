@@ -71,7 +71,8 @@ function describeMatches({ matches, sampled, search_scope }, isFiltered) {
 
 async function load() {
   const job = currentJob();
-  const filter = Object.entries({ label: $("label").value, below: $("below").value });
+  const mistakes = $("mistakes").checked;
+  const filter = Object.entries({ label: $("label").value, below: $("below").value, mistakes });
   const query = new URLSearchParams(filter.filter(([, value]) => value));
   generation += 1;
   const own = generation;
@@ -90,6 +91,8 @@ async function load() {
 
 /** Reloads the rows if a refresh is due, unless the user has switched off live updates. */
 export function refreshResults() {
+  // New rows would replace an image that the user has enlarged.
+  if ($("tiles").querySelector(".enlarge:checked")) return;
   if (Date.now() >= nextRefresh && ($("live").checked || !tiles.size)) load();
 }
 
@@ -102,7 +105,9 @@ export function resetResults() {
   $("labels-card").hidden = true;
   $("label").replaceChildren();
   $("below").value = "";
+  $("mistakes").checked = false;
 }
 
 $("label").onchange = load;
 $("below").onchange = load;
+$("mistakes").onchange = load;

@@ -3,7 +3,7 @@
 //! A library reads only its own files. The verification compares dlc with that library, so it
 //! cannot notice what another file says.
 
-use super::library::read_json;
+use super::library::{Library, read_json};
 use crate::conflict::Source;
 use crate::directory::ModelDirectory;
 use crate::export::error::ExportError;
@@ -18,7 +18,11 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 }
 
 /// Fails if the files in `directory` contradict each other about the pixels or the labels.
-pub(super) fn check(directory: &ModelDirectory) -> Result<(), ExportError> {
+pub(super) fn check(directory: &ModelDirectory, library: Library) -> Result<(), ExportError> {
+    // The files below describe a model of another library.
+    if library == Library::OpenClip {
+        return Ok(());
+    }
     if directory.has(TAGS_FILE) {
         return Err(ExportError::Tagger);
     }

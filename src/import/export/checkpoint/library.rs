@@ -68,23 +68,50 @@ pub(crate) enum Library {
 }
 
 impl Library {
-    /// Detects a checkpoint's library from the files that it `has`. If it has the files of several
-    /// libraries, transformers takes precedence, and then open_clip.
+    /// Detects the library of the checkpoint in `directory`.
+    pub(super) fn of_directory(directory: &ModelDirectory) -> Result<Option<Library>, ExportError> {
+        // Whoever needs the other settings reports an invalid file.
+        let read = |name| Ok(read_json(directory, name).unwrap_or_default());
+        Library::detect(|name| Ok(directory.has(name)), read)
+    }
+
+    /// Detects a checkpoint's library from the files that it `has`, and from the configurations that
+    /// `read` returns. Of several libraries, it takes the one that the checkpoint is meant for.
     pub(super) fn detect(
         has: impl Fn(&str) -> Result<bool, ExportError>,
+        mut read: impl FnMut(&'static str) -> Result<Value, ExportError>,
     ) -> Result<Option<Library>, ExportError> {
-        for (library, config) in [
-            (Library::Transformers, CONFIG_FILES[0]),
-            (Library::OpenClip, OPEN_CLIP_CONFIG),
-            (Library::Peft, ADAPTER_CONFIG),
-        ] {
-            let weights =
-                if library == Library::Peft { &ADAPTER_WEIGHTS } else { library.weights_files() };
-            if has(config)? && first_of(weights, &has)?.is_some() {
+        if Library::Transformers.has_files(&has)? {
+            let config = read(CONFIG_FILES[0])?;
+            // transformers runs the whole of a CLIP, so only timm must give way to open_clip.
+            let is_part_of_clip = is_timm(&config)
+                && Library::OpenClip.has_files(&has)?
+                && is_image_tower(&config, &read(OPEN_CLIP_CONFIG)?);
+            return Ok(Some(if is_part_of_clip {
+                Library::OpenClip
+            } else {
+                Library::Transformers
+            }));
+        }
+        for library in [Library::OpenClip, Library::Peft] {
+            if library.has_files(&has)? {
                 return Ok(Some(library));
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether a checkpoint `has` the configuration and the weights of this library.
+    fn has_files(
+        self,
+        has: impl Fn(&str) -> Result<bool, ExportError>,
+    ) -> Result<bool, ExportError> {
+        let (config, weights): (_, &[_]) = match self {
+            Library::Transformers => (CONFIG_FILES[0], &WEIGHTS),
+            Library::OpenClip => (OPEN_CLIP_CONFIG, &OPEN_CLIP_WEIGHTS),
+            Library::Peft => (ADAPTER_CONFIG, &ADAPTER_WEIGHTS),
+        };
+        Ok(has(config)? && first_of(weights, has)?.is_some())
     }
 
     /// Returns the library of the `base` model of a PEFT `adapter`, and fails unless that is an
@@ -95,7 +122,7 @@ impl Library {
         adapter: &ModelDirectory,
     ) -> Result<Library, ExportError> {
         let library = Library::Transformers;
-        if Library::detect(|name| Ok(base.has(name)))? != Some(library) {
+        if !library.has_files(|name| Ok(base.has(name)))? {
             let name = read_json(adapter, ADAPTER_CONFIG)?["base_model_name_or_path"].take();
             return Err(ExportError::NoBase(name.as_str().unwrap_or_default().into()));
         }
@@ -127,6 +154,18 @@ impl Library {
             Library::OpenClip | Library::Peft => Ok(()),
         }
     }
+}
+
+fn is_timm(config: &Value) -> bool {
+    config["architecture"].is_string()
+}
+
+/// Returns whether the model with timm's `config` is only the image tower of the model with the
+/// configuration `open_clip`. timm stores a tower's projection as a head, with a class for each
+/// dimension of the embedding.
+fn is_image_tower(config: &Value, open_clip: &Value) -> bool {
+    let classes = config.get("num_classes").unwrap_or(&config["pretrained_cfg"]["num_classes"]);
+    classes.is_null() || *classes == 0 || *classes == open_clip["model_cfg"]["embed_dim"]
 }
 
 /// Returns the first of `names` that exists.
@@ -192,8 +231,7 @@ fn check_transformers(
     }
     // timm has no task classes, and keeps its preprocessing in `config.json`, so the remaining
     // checks do not apply.
-    let is_timm = config["architecture"].is_string();
-    if is_timm {
+    if is_timm(config) {
         return Ok(());
     }
     if let Some(class) = config["architectures"][0].as_str()
@@ -247,6 +285,21 @@ mod tests {
         for model_type in ["", "clip", "dinov2", "vit", "samba", "blip_vision_model"] {
             assert!(!is_refused(model_type), "{model_type}");
         }
+    }
+
+    #[test]
+    fn open_clip_gets_a_checkpoint_of_which_timm_has_only_the_image_tower() {
+        let library = |config: Value| {
+            let open_clip = serde_json::json!({"model_cfg": {"embed_dim": 512}});
+            let read =
+                |name| Ok(if name == OPEN_CLIP_CONFIG { &open_clip } else { &config }.clone());
+            Library::detect(|_| Ok(true), read).unwrap().unwrap()
+        };
+        let timm = |classes| serde_json::json!({"architecture": "vit", "num_classes": classes});
+        assert_eq!(library(timm(512)), Library::OpenClip);
+        assert_eq!(library(timm(0)), Library::OpenClip);
+        assert_eq!(library(timm(37)), Library::Transformers);
+        assert_eq!(library(serde_json::json!({"model_type": "clip"})), Library::Transformers);
     }
 
     #[test]

@@ -151,6 +151,23 @@ fn only_the_settings_that_the_library_reads_count() {
 }
 
 #[test]
+fn a_model_of_timm_fits_its_graph_after_transformers_has_saved_it() {
+    let config = json!({
+        "architecture": "resnet18", "num_classes": CLASSES, "label_names": ["a", "b", "c"],
+        "pretrained_cfg": {
+            "input_size": [3, 224, 224], "interpolation": "bicubic", "crop_pct": 0.95,
+            "mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225],
+        },
+        "model_type": "timm_wrapper", "architectures": ["TimmWrapperForImageClassification"],
+        "do_pooling": true, "initializer_range": 0.02, "model_args": null,
+    });
+    let config = timm_wrapper::unwrap_config(config);
+    let mut candidate = Candidate::new("timm/resnet18.a1_in1k", config, Value::Null);
+    assert!(settings::is_same_family(&candidate.graph.spellings[0], &candidate.config));
+    assert_eq!(candidate.fit(), Ok(()));
+}
+
+#[test]
 fn the_second_configuration_of_an_old_clip_counts() {
     let config = json!({
         "model_type": "clip", "architectures": ["CLIPModel"], "text_config_dict": null,

@@ -8,7 +8,6 @@ use dlc_model::tensor::{Elements, Tensor};
 use dlc_model::weights::WeightsFile;
 use dlc_tokenizer::{Length, Request, TokenizerError};
 use dlc_util::progress;
-use dlc_util::terminal::detail;
 use dlc_weights::Tensors;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -46,14 +45,14 @@ pub(super) struct TextTower {
 }
 
 impl TextTower {
-    /// Returns the tokens of each text, up to the token at which the tower pools. Returns `None` if
-    /// only transformers can reproduce the tokenizer.
+    /// Returns the tokens of each text, up to the token at which the tower pools. Fails with
+    /// [`TokenizerError::Unsupported`] if only transformers can reproduce the tokenizer.
     pub(super) fn tokenize(
         &self,
         checkpoint: &Checkpoint,
         config: &Value,
         texts: &[String],
-    ) -> Result<Option<Vec<Vec<u32>>>, ExportError> {
+    ) -> Result<Vec<Vec<u32>>, ExportError> {
         let (usual_class, length) = if self.is_padded {
             ("SiglipTokenizer", Length::Exactly(self.positions))
         } else {
@@ -61,18 +60,13 @@ impl TextTower {
         };
         let default_class = config["tokenizer_class"].as_str().unwrap_or(usual_class).into();
         let request = Request { default_class, length, texts: texts.into() };
-        let mut tokens = match dlc_tokenizer::tokenize(&checkpoint.read_tokenizer()?, &request) {
-            Err(TokenizerError::Unsupported(reason)) => {
-                detail(&format!("the model cannot use the shipped text tower, because {reason}"));
-                return Ok(None);
-            }
-            tokens => tokens?,
-        };
+        let mut tokens = dlc_tokenizer::tokenize(&checkpoint.read_tokenizer()?, &request)?;
         if !self.is_padded {
-            let Some(end) = read_end_token(config) else { return Ok(None) };
+            let unusual = || TokenizerError::Unsupported("its eos_token_id is unusual".into());
+            let end = read_end_token(config).ok_or_else(unusual)?;
             tokens.iter_mut().for_each(|ids| ids.truncate(find_pooled(ids, end) + 1));
         }
-        Ok(Some(tokens))
+        Ok(tokens)
     }
 
     /// Runs the tower's `graph` with the checkpoint's `tensors` on the `tokens` of each text.

@@ -25,8 +25,8 @@ const CHECKER_SIDE: u32 = 12;
 /// recent hues.
 const GOLDEN_ANGLE: f64 = 137.508;
 
-/// Returns the CSS color of the class that a web page shows after `index` other classes. The first
-/// colors are light, and the later ones are saturated. `dlc.show` has the same sequence.
+/// Returns the CSS color of the class that a web page shows after `index` other classes. All
+/// colors are light, because captions have a black outline. `dlc.show` has the same sequence.
 pub fn class_color(index: usize) -> String {
     match CLASS_COLORS.get(index) {
         Some(color) => format!("#{color:06x}"),
@@ -34,7 +34,7 @@ pub fn class_color(index: usize) -> String {
             "hsl({:.1}, 100%, {}%)",
             index as f64 * GOLDEN_ANGLE % 360.0,
             // The lightness alternates, so that successive classes differ more.
-            42 + index % 2 * 16
+            70 + index % 2 * 12
         ),
     }
 }

@@ -180,9 +180,18 @@ def _install(component: Component, directory: Path, downloads: Path) -> None:
                 f"its files have the digest {digest} instead of {component.digest}: if you have "
                 "changed how they are built, update that digest"
             )
+        _forbid_writing(built)
         _replace(component, built, directory)
     shutil.rmtree(downloads)
     report(f"{component.name}: installed in {directory}")
+
+
+def _forbid_writing(directory: Path) -> None:
+    """Lets only the owner write below `directory`. A default access control list overrides the
+    umask, and the group's bits are the mask of such a list."""
+    for path in [directory, *directory.rglob("*")]:
+        if not path.is_symlink():
+            path.chmod(path.stat().st_mode & ~0o022)
 
 
 def _replace(component: Component, built: Path, directory: Path) -> None:

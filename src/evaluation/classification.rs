@@ -80,6 +80,15 @@ pub fn unknown_labels<'a>(evaluation: &'a Evaluation, classes: &Classes) -> Vec<
     labels.filter(|label| names.find(label).is_none()).collect()
 }
 
+/// Returns whether some rows have a label that the model lacks. Another model has then computed
+/// them, before a run with `--allow-change model`.
+pub fn has_rows_of_other_model(summary: &RowsSummary, evaluation: &Evaluation) -> bool {
+    let Classes::Recorded(labels) = &summary.classes else { return false };
+    let names = ClassNames::new(labels);
+    let mut predicted = evaluation.classes.iter().filter_map(|class| class.confused_with.as_ref());
+    predicted.any(|label| names.find(label).is_none())
+}
+
 /// Returns the accuracy, unless the model lacks most of the true classes.
 pub fn accuracy(summary: &RowsSummary, evaluation: &Evaluation) -> Option<f64> {
     let unknown = unknown_labels(evaluation, &summary.classes).len();
@@ -146,11 +155,22 @@ pub fn warnings(summary: &RowsSummary, evaluation: &Evaluation) -> Vec<String> {
             counted(summary.labelled_files, "labelled file")
         ));
     }
+    if has_rows_of_other_model(summary, evaluation) {
+        warnings.push(
+            "Some rows have labels that the model lacks, so another model has computed them."
+                .into(),
+        );
+    }
     let unknown = unknown_labels(evaluation, &summary.classes);
     if !unknown.is_empty() {
         let list = list_labels(&unknown, summary.classes.labels());
+        // The model may well have a class that it has never predicted.
+        let rename = match summary.classes {
+            Classes::Recorded(_) => "Rename",
+            Classes::Predicted(_) => "If the model has other names for them, rename",
+        };
         warnings.push(format!(
-            "{}: {list}. These images count as wrong. Rename their directories, or give them \
+            "{}: {list}. These images count as wrong. {rename} their directories, or give them \
              the model's labels in a labels.csv.",
             summary.describe_lack(unknown.len())
         ));

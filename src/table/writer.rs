@@ -28,13 +28,13 @@ pub enum TableError {
     /// CSV was requested for a table with this column of lists.
     #[error(
         "CSV cannot hold embeddings, boxes, masks or other lists (column `{0}`): write to a file that ends in \
-         .parquet or .jsonl, or use --json for JSON Lines on standard output"
+         .parquet or .jsonl, or print JSON Lines with `--out - --json`"
     )]
     NestedInCsv(String),
     /// CSV was requested for a table with this column of structs.
     #[error(
         "CSV cannot hold the column `{0}`, because --also and --metadata give structs: write to a \
-         file that ends in .parquet or .jsonl, or use --json for JSON Lines on standard output"
+         file that ends in .parquet or .jsonl, or print JSON Lines with `--out - --json`"
     )]
     StructInCsv(String),
 }

@@ -132,6 +132,19 @@ a million such images would take about TIME, and their rows about SIZE";
 }
 
 #[test]
+fn the_rows_of_an_earlier_model_give_its_successor_no_accuracy() {
+    let user = User::new();
+    draw_bars(&user.path("classes/a"));
+    draw_bars(&user.path("classes/b"));
+    user.write("net.onnx", columns(3, 4));
+    user.write("labels.txt", "w\nx\ny\nz\n");
+    user.ok("infer net.onnx classes -o rows/");
+    user.write("labels.txt", "a\nb\nc\nd\n");
+    let printed = user.ok("infer net.onnx classes -o rows/ --allow-change model");
+    assert!(printed.contains("no accuracy: the table has rows of another model"), "{printed}");
+}
+
+#[test]
 fn the_onnx_file_of_a_repository_is_downloaded_once_and_called_unverified() {
     let mut user = User::new();
     let hub = serve_hub(user.path("hub"));

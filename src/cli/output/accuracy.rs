@@ -28,6 +28,8 @@ enum NoScore {
     /// The job has run no classifier, or has found no true labels.
     NoLabels,
     OtherClasses,
+    /// The table has rows from before `--allow-change model`.
+    OtherModel,
     /// The table has rows of earlier runs, and is too large to read again.
     LargeTable,
     /// The rows of earlier runs cannot be evaluated, for this reason.
@@ -41,6 +43,7 @@ impl NoScore {
             NoScore::OtherClasses => "the model lacks most of the dataset's classes, which \
                                       `evaluate` names"
                 .into(),
+            NoScore::OtherModel => "the table has rows of another model".into(),
             NoScore::LargeTable => "the table has rows of earlier runs, and is too large to read \
                                     again here. `evaluate` reads all rows"
                 .into(),
@@ -115,6 +118,9 @@ fn reread_score(
     let evaluation = classification::evaluate(&mut StoredJob { client, summary: stored }, &summary)
         .map_err(|error| NoScore::Unreadable(error.to_string()))?
         .ok_or(NoScore::NoLabels)?;
+    if classification::has_rows_of_other_model(&summary, &evaluation) {
+        return Err(NoScore::OtherModel);
+    }
     classification::accuracy(&summary, &evaluation).ok_or(NoScore::OtherClasses)?;
     if let Some(warning) = stored.vanished_warning() {
         notice(&format!("warning: the accuracy covers all rows. {warning}"));

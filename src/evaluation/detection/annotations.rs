@@ -34,7 +34,8 @@ pub enum AnnotationsProblem {
     /// The file is not JSON, or lacks a required field.
     #[error(
         "{0}. Give a JSON file in the COCO format, with `images` (id, file_name), `categories` \
-         (id, name) and `annotations` (image_id, category_id, bbox)"
+         (id, name) and `annotations` (image_id, category_id, bbox). A `bbox` is [x, y, width, \
+         height]: dlc cannot evaluate rotated boxes, which have a fifth number"
     )]
     Malformed(serde_json::Error),
     /// Two images or two categories have the same id, or two images the same file name.
@@ -109,9 +110,11 @@ struct CocoBox {
     /// CVAT writes the angle of a box here.
     #[serde(default, deserialize_with = "has_rotation")]
     attributes: bool,
-    /// Other tools write it here.
+    /// Other tools write it in one of these two fields.
     #[serde(default, deserialize_with = "is_rotation")]
     rotation: bool,
+    #[serde(default, deserialize_with = "is_rotation")]
+    angle: bool,
 }
 
 fn has_rotation<'de, D: Deserializer<'de>>(attributes: D) -> Result<bool, D::Error> {
@@ -221,7 +224,7 @@ impl Annotations {
         let class_by_id = index_categories(&categories, &classes)?;
         let (ids, mut images) = index_images(images)?;
         let mut orphans = 0;
-        for CocoBox { image_id, category_id, bbox, area, iscrowd, attributes, rotation } in
+        for CocoBox { image_id, category_id, bbox, area, iscrowd, attributes, rotation, angle } in
             annotations
         {
             let Some((image, class)) =
@@ -231,7 +234,7 @@ impl Annotations {
                 continue;
             };
             let image = &mut images[image];
-            image.has_rotated_box |= attributes || rotation;
+            image.has_rotated_box |= attributes || rotation || angle;
             let [x, y, width, height] = bbox;
             if width < 0.0 || height < 0.0 {
                 return Err(AnnotationsProblem::NegativeSize(image.file.clone()));

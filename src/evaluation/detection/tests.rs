@@ -231,6 +231,7 @@ fn boxes_that_the_metric_misjudges_get_a_warning() {
     assert!(warn_of(vec![plain.clone(); 101], corners).contains("only 100 detections"));
     assert!(with("attributes", json!({ "rotation": 90.0 })).contains("rotated"));
     assert!(with("rotation", json!(-30)).contains("rotated"));
+    assert!(with("angle", json!(30)).contains("rotated"));
     for upright in [json!({ "rotation": 0.0 }), json!({ "rotation": 180 }), json!(["parked"])] {
         assert_eq!(with("attributes", upright), "");
     }

@@ -182,6 +182,10 @@ impl Recipe {
             Some(_) if name == "precision" => "--precision half".into(),
             None if name == "precision" => "--precision full".into(),
             Some(pixels) if name == "tile overlap" => format!("an --overlap of {pixels} pixels"),
+            // The model usually decides the task, so the user may never have typed `--task`.
+            Some(task) if name == "task" => {
+                format!("the model `{}`, for the task {task}", self.model)
+            }
             Some(task) if name == "each-box" => format!("--each-box for the task {task}"),
             Some(Value::Bool(_)) => format!("the option --{name}"),
             Some(value) => format!("the option --{name} {value}"),

@@ -148,7 +148,7 @@ chaos: build ## runs ten real nodes under random faults, and checks the guarante
 fuzz: ## fuzzes the decoders, each for 10 minutes; DECODER=image, SECONDS_EACH=60
 	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
 
-model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped shipped-exports shipped-settings architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing coco), ONLY=REGEX, COCO=DIR
+model-test: build data data-flowers ## compares exported models with their own libraries; PARTS= (hub shipped shipped-exports shipped-settings architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing prompts coco), ONLY=REGEX, COCO=DIR
 	@tests/models/run.sh $(PARTS)
 
 engine-test: build ## runs dlc.Predictor in the real Ray, Daft and Spark, and their examples; ARGS=
@@ -198,7 +198,7 @@ bench-report: ## writes tests/bench/README.md, the charts and the README's figur
 bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed also large-node fairness shards lease-holder rerun many-rows many-parts table-rows throttling), NODES=, ROUNDS=, ROWS=
 	@$(WITH_MINIO) $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
-bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
+bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls prompts engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
 	@$(WITH_MINIO) tests/bench/peers/run.sh $(PARTS)
 
 bench-pytorch: build data-flowers ## dlc, a PyTorch loop and OpenVINO with the same models from the hub, and the cost of a start; PARTS= (start resnet50 vit dinov2 detr), ROUNDS=, SIZE=

@@ -4,6 +4,7 @@ mod error;
 mod last_rows;
 mod merge;
 mod parts;
+pub mod prompts;
 pub mod request;
 mod results;
 mod rows;
@@ -114,6 +115,19 @@ impl PreparedJob {
     /// # Errors
     /// A file cannot be stored, or `send` fails.
     pub fn submit_with(
+        self,
+        client: &mut Client,
+        send: impl FnOnce(&mut Client, JobSpec) -> Result<JobId, ClientError>,
+    ) -> Result<JobId, ClientError> {
+        let prompt = self.spec.output.calls_endpoint().then(|| self.spec.model.name.clone());
+        let submitted = self.submit_with_dataset(client, send);
+        if let (Err(_), Some(model)) = (&submitted, prompt) {
+            prompts::withdraw(client, model);
+        }
+        submitted
+    }
+
+    fn submit_with_dataset(
         mut self,
         client: &mut Client,
         send: impl FnOnce(&mut Client, JobSpec) -> Result<JobId, ClientError>,

@@ -29,6 +29,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dlc_endpoint::Prompt;
 use dlc_import::Snapshot;
 pub use dlc_import::is_onnx_path;
 use dlc_model::manifest::{Manifest, ManifestError, Role};
@@ -162,7 +163,7 @@ fn choice_of(manifest: &Manifest) -> OutputRequest {
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
             manifest.output(Role::Map)
         }
-        OutputKind::Detection | OutputKind::Raw => None,
+        OutputKind::Detection | OutputKind::Raw | OutputKind::Answer => None,
     };
     let outputs = Vec::from_iter(output.map(|output| output.name.clone()));
     OutputRequest { task: Some(manifest.task), output: outputs, ..OutputRequest::default() }
@@ -347,6 +348,25 @@ pub(crate) fn with_stored_file<T>(
     })
 }
 
+/// Publishes the model of a single job that calls an endpoint with `prompt`.
+///
+/// The name has a random suffix, so no other job has this model. What the nodes find out about the
+/// job's server, such as an empty quota, thus never applies to a later job.
+pub(crate) fn publish_prompt(
+    client: &mut Client,
+    prompt: &Prompt,
+) -> Result<PublishedModel, ClientError> {
+    let is_allowed = |letter: &char| letter.is_ascii_alphanumeric() || "._-".contains(*letter);
+    let letters = prompt.model.rsplit('/').next().unwrap_or_default().chars().filter(is_allowed);
+    let stem = String::from_iter(letters.skip_while(|letter| !letter.is_ascii_alphanumeric()));
+    let suffix = getrandom::u32().expect("the kernel provides random bytes");
+    let name = ModelName::new(format!("{stem:.54}-{suffix:08x}").trim_start_matches('-'))?;
+    let manifest = prompt.manifest(name);
+    let weights = ModelContent::new(prompt.to_bytes(), manifest.architecture.extension());
+    let origin = ModelOrigin::Endpoint(prompt.model.clone());
+    publish(client, &manifest, weights, Vec::new(), origin, IfTaken::Refuse)
+}
+
 /// What to do if a new model's name already belongs to another model in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfTaken {
@@ -357,7 +377,8 @@ enum IfTaken {
 /// Stores a model's files, and makes it available to jobs. `further_weights` is as in [`Model`].
 ///
 /// In a lasting cluster, the model must first pass its warm-up on this client's node. A temporary
-/// node has no other users to protect, and its job may never need the model.
+/// node has no other users to protect, and its job may never need the model. An endpoint has no
+/// warm-up, and only some nodes may have its server.
 fn publish(
     client: &mut Client,
     manifest: &Manifest,
@@ -384,7 +405,7 @@ fn publish(
         };
         let mut published =
             PublishedModel { model, version: 0, manifest: manifest_file, weights, further_weights };
-        if !client.has_own_node {
+        if !client.has_own_node && manifest.task != OutputKind::Answer {
             warm_up(client, &published.files())?;
         }
         let is_new = if_taken == IfTaken::Refuse;

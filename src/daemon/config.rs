@@ -3,6 +3,9 @@
 //! An invalid argument makes the process exit with status 2 before it opens anything. Intervals and
 //! limits that must match on all nodes are constants in their modules, not arguments.
 
+mod endpoints;
+
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::os::unix::ffi::OsStrExt as _;
@@ -14,12 +17,16 @@ use std::{fmt, io};
 use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
+use dlc_endpoint::Server;
 use dlc_model::backend::Device;
 use dlc_protocol::types::NodeId;
 use dlc_source::{ShareError, Shares, Writable};
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring, TokenScope};
 use dlc_util::dirs::user_dir;
+
+use self::endpoints::EndpointArguments;
+pub use self::endpoints::EndpointError;
 
 /// Maximum number of nodes that can run under the default name in one working directory.
 const NODES_PER_HOST_MAX: u32 = 999;
@@ -124,6 +131,8 @@ pub struct NodeArguments {
     /// [env: DLC_WRITABLE, comma-separated]
     #[arg(long, value_name = "DIR|S3")]
     pub(crate) writable: Vec<PathBuf>,
+    #[command(flatten)]
+    endpoints: EndpointArguments,
     /// Scrub period: every local replica is verified once in this many hours; 0 disables scrubbing
     #[arg(long, value_name = "HOURS", default_value_t = 24.0, value_parser = hours)]
     #[arg(env = "DLC_SCRUB")]
@@ -199,17 +208,23 @@ impl NodeArguments {
     }
 
     /// Returns the locations that the node may read and write, from `--share` and `--writable`, or
-    /// else from `DLC_SHARE` and `DLC_WRITABLE`. Waits up to a second for directories that hang.
+    /// else from `DLC_SHARE` and `DLC_WRITABLE`, and the servers that it may call. Waits up to a second
+    /// for directories that hang.
     ///
     /// # Errors
     ///
-    /// Fails if a path is invalid, or contains the key file or the data directory. The temporary
-    /// node that `dlc` starts for one command may expose both, because only that command has its
-    /// key.
+    /// Fails if an endpoint or a path is invalid, or a path contains a key file or the data
+    /// directory. The temporary node that `dlc` starts for one command may expose both, because
+    /// only that command has its key.
     pub fn grants(&self, keyring: &Keyring) -> Result<Grants, GrantError> {
         let shares = paths_or_variable(&self.share, "DLC_SHARE");
         let writable = paths_or_variable(&self.writable, "DLC_WRITABLE");
-        let private = [keyring.path().into(), self.data_directory()];
+        let mut private = vec![keyring.path().into(), self.data_directory()];
+        for file in self.endpoints.key_files() {
+            // The console may export an untrusted model, whose sandbox must not read the key.
+            dlc_util::secrets::register(&file);
+            private.push(file);
+        }
         let private = if self.temporary { &[][..] } else { &private[..] };
         let shares = if !self.temporary {
             Shares::new(&shares, private)?
@@ -221,7 +236,7 @@ impl NodeArguments {
             Shares::of_private_node(&shares)?
         };
         let writable = Writable::new(&writable, private).map_err(GrantError::Writable)?;
-        Ok(Grants { shares, writable })
+        Ok(Grants { shares, writable, servers: self.endpoints.servers()? })
     }
 
     /// The address to listen on.
@@ -340,14 +355,16 @@ pub struct IntroducerArguments {
     pub key: KeyArgument,
 }
 
-/// The locations that a node may read (`--share`) and write (`--writable`) for jobs.
+/// The locations that a node may read (`--share`) and write (`--writable`) for jobs, and the servers
+/// that it may call (`--endpoint`).
 #[derive(Default)]
 pub struct Grants {
     pub(crate) shares: Shares,
     pub(crate) writable: Writable,
+    pub(crate) servers: BTreeMap<String, Server>,
 }
 
-/// Why a value of `--share` or `--writable` was rejected.
+/// Why a value of `--share`, `--writable` or `--endpoint` was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum GrantError {
     /// A value of `--share` was rejected.
@@ -356,6 +373,9 @@ pub enum GrantError {
     /// A value of `--writable` was rejected.
     #[error("--writable: {0}")]
     Writable(ShareError),
+    /// An endpoint or its key was rejected.
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
 }
 
 /// Returns `paths`, or, if there are none, the comma-separated paths in the environment variable

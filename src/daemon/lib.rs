@@ -35,6 +35,7 @@
 //! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
+//! | `endpoint`, `call` | one for each endpoint, which starts one for each request in flight | [`dlc_endpoint`] |
 //! | `compute-N` | decodes for `preprocess`, one thread per core. A subprocess that runs a model has its own threads of this name | `start` |
 //! | `decode-watchdog` | replaces a `compute-N` whose decoder does not finish | `start` |
 //! | `sandbox` | one per subprocess, which the kernel kills when this thread ends | [`dlc_sandbox`] |

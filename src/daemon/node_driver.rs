@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
+use dlc_endpoint::Endpoints;
 use dlc_model::postprocess::StopSignal;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken};
@@ -94,6 +95,7 @@ pub(crate) fn input_channels(stop: Receiver<()>) -> (InputSenders, InputChannels
 
 /// The channels to the threads that execute the state machine's outputs.
 pub(crate) struct OutputChannels {
+    pub(crate) endpoints: Endpoints,
     pub(crate) ping: PingHandle,
     pub(crate) log: Sender<LogWrite>,
     pub(crate) disk: Sender<DiskCommand>,
@@ -380,6 +382,9 @@ impl NodeDriver {
             Output::Write(orders) => self.failures.extend(self.outputs.writers.send(*orders)),
             Output::WritePart { order, rows } => {
                 self.failures.extend(self.outputs.parts.start(*order, rows))
+            }
+            Output::DropCalls { model, inputs } => {
+                self.outputs.endpoints.drop_calls(&model, &inputs)
             }
             Output::LimitParts(job) => self.outputs.parts.limit(job),
             Output::StopWriter(job) => self.outputs.writers.stop(job),

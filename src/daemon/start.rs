@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use dlc_endpoint::Endpoints;
 use dlc_membership::Membership;
 use dlc_model::backend::BackendLoader;
 use dlc_model::weights::WeightsCache;
@@ -74,7 +75,7 @@ pub fn start(
     keyring: Keyring,
     bound: BoundSockets,
     loader: Box<dyn BackendLoader>,
-    Grants { shares, writable }: Grants,
+    Grants { shares, writable, servers }: Grants,
 ) -> Result<Daemon, StartError> {
     let addr = initial_address(arguments, &bound);
     let (journal, recovered) = Journal::open(directory.path())?;
@@ -112,8 +113,11 @@ pub fn start(
     let (ping, ping_commands) = PingHandle::new()?;
     let (stop, stopped) = bounded(0);
     let (to_node, inputs) = node_driver::input_channels(stopped.clone());
+    let endpoints = Endpoints::start(servers)
+        .map_err(|cause| SystemError::Thread { name: "endpoint".into(), cause })?;
     let wiring = Wiring {
         arguments,
+        endpoints,
         writable,
         shares: shares.clone(),
         shared,
@@ -221,6 +225,7 @@ fn new_node(arguments: &NodeArguments, state: StartupState, now: Time) -> Node {
 /// The handles that a node's threads are started with. Each thread gets its own clones.
 struct Wiring<'a> {
     arguments: &'a NodeArguments,
+    endpoints: Endpoints,
     writable: Writable,
     shares: Shares,
     shared: Arc<Shared>,
@@ -266,6 +271,7 @@ impl Wiring<'_> {
                 self.to_node.results.clone(),
             ),
             preprocess: self.start_inference(models, sources)?,
+            endpoints: self.endpoints.clone(),
             ping: self.ping.clone(),
             results: self.to_node.results.clone(),
         })
@@ -334,6 +340,7 @@ impl Wiring<'_> {
             downloads,
             is_temporary: self.arguments.temporary,
             loader,
+            endpoints: self.endpoints.clone(),
             models,
             results: self.to_node.results.clone(),
         };

@@ -43,7 +43,7 @@ use super::storage::reader::ReplicaReader;
 use super::storage::scrub::Scrubber;
 use super::storage::writers::DiskCommand;
 use super::worker::in_place::InPlaceReader;
-use super::worker::infer::InferenceTask;
+use super::worker::infer::{InferenceTask, Work};
 use super::worker::load::{LoadCommand, LoadThread, ModelCache};
 use super::worker::local_models::LocalModels;
 use super::worker::preprocess::{AssignedTask, PreprocessThread};
@@ -340,6 +340,7 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
         clock: shared.clock,
         reader: ReplicaReader::new(&scrubber),
         loader: Box::new(loader),
+        endpoints: Default::default(),
         models: models.clone(),
         results: results.clone(),
     };
@@ -371,6 +372,8 @@ fn assignment(inputs: Vec<TaskInput>, holders: Vec<Member>) -> Task {
         holders: (0..).map(holder_name).zip(holders).collect(),
         isolates_decoder: false,
         unfinished_jobs: Vec::new(),
+        canary: None,
+        is_closing: false,
     }
 }
 
@@ -515,8 +518,10 @@ fn hinted_inputs_are_prefetched() {
     blobs.remove(&[blob(11), blob(12)]).expect("removed");
     preprocessor.begin(task(assignment(inputs, vec![])));
     while preprocessor.advance(&next) {}
-    let outcomes =
-        tasks.try_iter().last().expect("a task").pass.run(&Default::default(), |_| {}).outcomes;
+    let Work::Local(local) = tasks.try_iter().last().expect("a task").work else {
+        panic!("the model is not an endpoint");
+    };
+    let outcomes = local.pass.run(&Default::default(), |_| {}).outcomes;
     let [(2, bright), (1, Outcome::Error(gray)), (3, Outcome::Unavailable(_))] = &outcomes[..]
     else {
         panic!("{outcomes:?}");

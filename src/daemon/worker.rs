@@ -1,5 +1,6 @@
 //! Connects [`dlc_predictor`] to the cluster: loads models, reads inputs, and runs tasks.
 
+pub(crate) mod calls;
 pub(crate) mod in_place;
 pub(crate) mod infer;
 pub(crate) mod inputs;

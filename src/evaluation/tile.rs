@@ -31,6 +31,8 @@ const LABELS_MAX: usize = 5;
 const BOXES_MAX: usize = 30;
 /// Maximum length of a value below an image. Longer values, such as raw outputs, are truncated.
 const VALUE_CHARS_MAX: usize = 48;
+/// Maximum length of a field of an answer, which may be the text of a whole page.
+const ANSWER_CHARS_MAX: usize = 4_000;
 
 /// A row, reduced to what a page shows.
 pub struct Tile {
@@ -57,6 +59,8 @@ enum Content {
         lines: Vec<Line>,
     },
     Values(Vec<Line>),
+    /// The fields of an endpoint's answer, which are shown beside the thumbnail.
+    Answer(Vec<Line>),
 }
 
 impl Tile {
@@ -120,7 +124,9 @@ impl Tile {
             Content::Detections(drawn) | Content::Verdicts(drawn) => {
                 drawn.boxes.iter().filter_map(DrawnBox::prediction).collect()
             }
-            Content::Error(_) | Content::Map { .. } | Content::Values(_) => Vec::new(),
+            Content::Error(_) | Content::Map { .. } | Content::Values(_) | Content::Answer(_) => {
+                Vec::new()
+            }
         }
     }
 
@@ -179,6 +185,7 @@ impl Content {
             // The values of an embedding mean nothing to a reader, so its neighbors are shown.
             OutputKind::Embedding => Content::Values(Vec::new()),
             OutputKind::Raw => Content::Values(first_values(output, &row.outcome)),
+            OutputKind::Answer => Content::Answer(answer_fields(output, &row.outcome)),
         })
     }
 }
@@ -192,10 +199,27 @@ fn first_values(output: &OutputSpec, outcome: &Outcome) -> Vec<Line> {
         if matches!(column.kind, ColumnType::Png | ColumnType::Struct(_)) {
             continue;
         }
-        let value = row[&column.name].to_string();
-        let start = String::from_iter(value.chars().take(VALUE_CHARS_MAX));
-        let ellipsis = if start == value { "" } else { "…" };
-        lines.push(Line::new(&column.name, start + ellipsis));
+        lines.push(Line::new(
+            &column.name,
+            shorten(&row[&column.name].to_string(), VALUE_CHARS_MAX),
+        ));
     }
     lines
+}
+
+/// Returns each field of an answer. Texts are shown as they are, and other values as JSON.
+fn answer_fields(output: &OutputSpec, outcome: &Outcome) -> Vec<Line> {
+    let row =
+        dlc_table::row_json("", outcome, None, &postprocess::schema(output)).unwrap_or_default();
+    let mut lines = Vec::new();
+    for (name, _) in &output.answer {
+        let text = row[name].as_str().map_or_else(|| row[name].to_string(), String::from);
+        lines.push(Line::new(name, shorten(&text, ANSWER_CHARS_MAX)));
+    }
+    lines
+}
+
+fn shorten(text: &str, chars_max: usize) -> String {
+    let start = String::from_iter(text.chars().take(chars_max));
+    if start == text { start } else { start + "…" }
 }

@@ -84,7 +84,7 @@ pub(crate) fn assign_for_task(
     }
     let (role, needs) = match task {
         // `detectors` chooses a detector's outputs, and the task `raw` returns outputs unchanged.
-        OutputKind::Detection | OutputKind::Raw => return Ok(()),
+        OutputKind::Detection | OutputKind::Raw | OutputKind::Answer => return Ok(()),
         OutputKind::Classification | OutputKind::MultiLabel => {
             keep_scores(&mut candidates, metadata)?;
             (Role::Scores, "one vector of floats per image")

@@ -73,6 +73,8 @@ pub enum Architecture {
     Resnet50,
     /// Any architecture: the weights file is an ONNX file, which also contains the graph.
     Onnx,
+    /// A model that runs in the server of an endpoint. The weights file is the job's prompt.
+    Endpoint,
 }
 
 impl Architecture {
@@ -81,6 +83,7 @@ impl Architecture {
         match self {
             Architecture::Lenet | Architecture::Resnet50 => "safetensors",
             Architecture::Onnx => "onnx",
+            Architecture::Endpoint => "prompt",
         }
     }
 }
@@ -381,7 +384,8 @@ impl Manifest {
     }
 
     fn check_labels(&self) -> Result<(), FieldError> {
-        let are_optional = self.architecture == Architecture::Onnx && self.head.is_none();
+        let is_builtin = matches!(self.architecture, Architecture::Lenet | Architecture::Resnet50);
+        let are_optional = !is_builtin && self.head.is_none();
         if (self.labels.is_empty() && !are_optional) || self.labels.len() > LABELS_MAX {
             return Err(FieldError::LabelCount { count: self.labels.len(), max: LABELS_MAX });
         }
@@ -389,6 +393,10 @@ impl Manifest {
     }
 
     fn check_outputs(&self) -> Result<(), FieldError> {
+        // A server returns no tensors.
+        if self.architecture == Architecture::Endpoint && self.outputs.is_empty() {
+            return Ok(());
+        }
         let are_bounded = self.outputs.iter().all(|output| {
             output.name.len() <= OUTPUT_NAME_BYTES_MAX
                 && output.shape.as_ref().is_none_or(|shape| shape.len() <= OUTPUT_RANK_MAX)
@@ -447,6 +455,7 @@ impl Manifest {
                 "an output with role = \"map\""
             }
             OutputKind::Detection if self.detector.is_none() => "a table [detector]",
+            OutputKind::Answer if self.architecture != Architecture::Endpoint => "--endpoint",
             _ => return Ok(()),
         };
         Err(FieldError::Task { task: self.task, needs })

@@ -3,6 +3,7 @@
 //! A job's [`OutputSpec`] selects the postprocessor. Each [`OutputKind`] has a module here. To add
 //! a kind, follow "Add a task" in `src/README.md`.
 
+pub mod answer;
 mod budget;
 pub mod class_names;
 pub mod classification;
@@ -178,6 +179,7 @@ pub fn schema(spec: &OutputSpec) -> Schema {
             maps::schema(spec.kind)
         }
         OutputKind::Raw => raw::schema(spec),
+        OutputKind::Answer => answer::schema(spec),
     };
     own.columns.extend(extras::columns(spec));
     own.keeping(&spec.kept)
@@ -199,7 +201,8 @@ pub fn postprocessor<'a>(
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
             Box::new(maps::Mapper::new(spec, manifest))
         }
-        OutputKind::Raw => Box::new(raw::Raw(&spec.outputs)),
+        // Answers come from no tensors, so only a forged job gets here with them.
+        OutputKind::Raw | OutputKind::Answer => Box::new(raw::Raw(&spec.outputs)),
     }
 }
 

@@ -17,6 +17,7 @@ use dlc_protocol::peer::PeerMessage;
 use dlc_protocol::results::{ResultSummary, Row};
 use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
 use dlc_protocol::scheduler::held::{PartFormat, PartOrder, PartReport};
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::task::{Listed, Task, TaskResult};
 use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
@@ -269,6 +270,14 @@ pub enum Output {
     },
     /// Limit the time for encoding the parts of this job, which was cancelled. There is no reply.
     LimitParts(JobId),
+    /// Give up some calls to an endpoint, and their answers. This must take effect before the next
+    /// [`Output::Run`].
+    DropCalls {
+        /// The model of the calls' job.
+        model: ModelKey,
+        /// The inputs of the calls.
+        inputs: InputSet,
+    },
     /// Read and decode a stored page of a job's input listing. Completes with
     /// [`NodeEvent::PageRead`].
     ReadPage {

@@ -465,6 +465,9 @@ impl Node {
             }
             WorkerOutput::Read(request) => self.ctx.outputs.push_back(Output::List(request)),
             WorkerOutput::Download(order) => self.ctx.outputs.push_back(Output::Download(order)),
+            WorkerOutput::DropCalls(model, inputs) => {
+                self.ctx.outputs.push_back(Output::DropCalls { model, inputs })
+            }
         }
     }
 

@@ -9,7 +9,9 @@ use dlc_image::convert::convert;
 use dlc_image::isolated::{self, DecodeError};
 use dlc_image::metadata::FileMetadata;
 use dlc_image::{DecodedImage, Geometry, ImageError, InputSpec, View};
+use dlc_model::postprocess::extras;
 use dlc_protocol::outcome::Outcome;
+use dlc_table::Value;
 use dlc_util::compute_threads;
 use parking_lot::Mutex;
 
@@ -61,6 +63,17 @@ impl Prepared {
     /// only the kind that is running, and is 0 before any tiles or crops have been planned.
     pub fn regions_left(&self) -> usize {
         self.regions.as_ref().map_or(0, |input| input.regions_left())
+    }
+
+    /// Returns the time that one thread took to decode the image.
+    pub fn decoding_time(&self) -> Duration {
+        self.decoding
+    }
+
+    /// Takes the value of the column `metadata`, if the job has that column and no tiles.
+    pub fn take_metadata(&mut self) -> Option<Value> {
+        let ExtraValues { metadata, size, .. } = &mut self.extra_values;
+        Some(extras::metadata_value((*size)?, *metadata.take()?))
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -22,7 +22,7 @@ fn capacity() -> usize {
 }
 
 /// Decoded images, each with its index.
-pub(crate) type Batch = Vec<(u32, Prepared)>;
+pub type Batch = Vec<(u32, Prepared)>;
 
 /// The failures and the timing that remain once the model has taken all decoded images.
 #[derive(Default)]
@@ -52,7 +52,9 @@ pub struct Feed {
 }
 
 impl Feed {
-    pub(crate) fn new(batch_size: usize, drained: Sender<()>) -> Feed {
+    /// Creates an open feed. `drained` needs a capacity of 1, and gets a message whenever the feed may
+    /// have [room](Feed::room) again.
+    pub fn new(batch_size: usize, drained: Sender<()>) -> Feed {
         let opened = Instant::now();
         Feed { batch_size, opened, state: Mutex::default(), has_batch: Condvar::new(), drained }
     }
@@ -99,7 +101,7 @@ impl Feed {
 
     /// Blocks until a batch is ready, and removes it. Returns `None` once the feed is closed and
     /// empty.
-    pub(crate) fn take(&self) -> Option<Batch> {
+    pub fn take(&self) -> Option<Batch> {
         let mut state = self.state.lock();
         self.has_batch.wait_while(&mut state, |state| !self.is_ready(state));
         let count = self.batch_size.min(state.images.len());
@@ -112,6 +114,12 @@ impl Feed {
         // already.
         let _ = self.drained.try_send(());
         Some(batch)
+    }
+
+    /// Takes the indices and errors of the images that could not be read or decoded. Call it once
+    /// [`Feed::take`] has returned `None`.
+    pub fn take_failures(&self) -> Vec<(u32, Outcome)> {
+        self.take_remainder().failures
     }
 
     /// Takes the failed images and the feed's timing. Call it once [`Feed::take`] has returned

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dlc_image::convert::convert;
 use dlc_image::isolated::{self, DecodeError};
 use dlc_image::{InputImage, InputSpec, View};
+use dlc_protocol::job::{Decoding, DecodingScale};
 
 /// Specifies how a job decodes and preprocesses each image file.
 #[derive(Clone)]
@@ -23,6 +24,12 @@ pub struct DecodeSpec {
 }
 
 impl DecodeSpec {
+    /// Describes how a job with this `decoding` prepares whole images for a single `input`.
+    pub fn of_input(mut input: InputSpec, decoding: Decoding) -> DecodeSpec {
+        input.is_full_decode |= decoding.scale == DecodingScale::Full;
+        DecodeSpec { has_metadata: decoding.has_metadata, ..input.into() }
+    }
+
     /// Returns the largest size of one image's preprocessed pixels for all models together, in
     /// bytes.
     pub fn view_bytes_max(&self) -> usize {

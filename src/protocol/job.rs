@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::stored::since;
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
-use crate::source::kept::KeptColumn;
+use crate::source::kept::{KeptColumn, KeptType};
 use crate::types::{Digest, FileName, NodeId};
 
 /// A job runs at most this many models with `--also`, in addition to its first model.
@@ -120,6 +120,9 @@ pub struct OutputSpec {
     pub has_metadata: bool,
     /// Which extra field each detected box has, if any: a mask, keypoints or a rotated box.
     pub box_field: Option<BoxField>,
+    /// The name and the type of each column that the answer of an endpoint fills.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub answer: Vec<(String, KeptType)>,
 }
 
 /// A field that some detectors give each box, beside its label, confidence and bounds.
@@ -274,6 +277,11 @@ impl OutputSpec {
     /// returns `None`.
     pub fn own_label_set(&self) -> Option<&FileRef> {
         self.parameters.as_ref().filter(|_| self.each_box.is_none())
+    }
+
+    /// Returns whether the rows are the answers of a server, which the nodes only call.
+    pub fn calls_endpoint(&self) -> bool {
+        self.kind == OutputKind::Answer
     }
 
     /// Returns how the images are decoded.

@@ -155,6 +155,9 @@ pub enum ModelOrigin {
     Checkpoint(String),
     /// Several models that `--each-box` or `--also` has joined. The text names all of them.
     Composite(String),
+    /// The server of an endpoint, which knows the model by this name. Such a model belongs to one
+    /// job, whose submission unpublishes it.
+    Endpoint(String),
 }
 
 impl ModelOrigin {
@@ -173,6 +176,7 @@ impl fmt::Display for ModelOrigin {
             ModelOrigin::OnnxFile(name)
             | ModelOrigin::Hub(name)
             | ModelOrigin::Composite(name)
+            | ModelOrigin::Endpoint(name)
             | ModelOrigin::Checkpoint(name) => f.write_str(name),
             ModelOrigin::LinearProbe { trained_on: Some(examples) } => {
                 write!(f, "trained on {examples}")
@@ -203,9 +207,13 @@ pub enum OutputKind {
     Matting,
     /// The depth of each pixel.
     Depth,
+    /// The answer of an endpoint to a prompt. `--endpoint` selects it, and `--task` cannot.
+    #[schemars(skip)]
+    Answer,
 }
 
 impl OutputKind {
+    /// The values of `--task`.
     const ALL: [OutputKind; 8] = [
         OutputKind::Classification,
         OutputKind::MultiLabel,
@@ -228,6 +236,7 @@ impl OutputKind {
             OutputKind::Segmentation => "segmentation",
             OutputKind::Matting => "matting",
             OutputKind::Depth => "depth",
+            OutputKind::Answer => "answer",
         }
     }
 

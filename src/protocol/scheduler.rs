@@ -1,6 +1,7 @@
 //! Inference jobs: the log commands that change them, and the messages between the leader and the
 //! workers. Every node is a worker.
 
+pub mod calls;
 pub mod downloads;
 pub mod failure;
 pub mod held;
@@ -16,10 +17,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::calls::{CallReport, Usage};
 use self::held::{HoldOrder, PartOrder, PartReport};
 use self::input_set::InputSet;
 use self::leases::{Input, InputRef, LeaseReport, LeaseUpdate};
 use self::splits::{LoggedSplit, ReadOrder, ReadReply};
+use crate::encoding::stored::since;
 use crate::job::{Decoding, JobSpec, OutputSpec};
 use crate::metrics::stages::StageTimes;
 use crate::model::precision::ArithmeticChoice;
@@ -72,6 +75,9 @@ pub struct FinishedTask {
     pub held: HeldByTask,
     /// The arithmetic that the node has chosen for the job, if that choice has changed.
     pub choice: Option<ArithmeticChoice>,
+    /// What the node's calls to an endpoint have used since its last task in the log.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub usage: Option<Usage>,
 }
 
 /// The rows of one task that its node [holds](crate::scheduler::held) in memory and has not written
@@ -235,7 +241,8 @@ pub struct Assignment {
     pub parameters: Option<LocatedBlob>,
     /// A change of the node's lease in this job, which the node applies first.
     pub lease: Option<LeaseUpdate>,
-    /// The inputs to compute. They are at most as many as the job's batch size.
+    /// The inputs to compute. Apart from unfinished inputs, they are at most as many as the job's
+    /// batch size.
     pub inputs: InputSet,
     /// An input to read again as a test of the source, with the nodes that have a replica of it.
     pub canary: Option<(Canary, Vec<NodeId>)>,
@@ -249,6 +256,9 @@ pub struct Assignment {
     /// Whether the node must decode in subprocesses until its next task, because one of its inputs
     /// may have killed a node.
     pub isolates_decoder: bool,
+    /// Whether the job is paused or the node drains. The node then gives up the [`calls`] that it
+    /// has not sent.
+    pub is_closing: bool,
 }
 
 /// A job whose next inputs a node should decode ahead of their tasks.
@@ -280,7 +290,7 @@ pub struct TaskReport {
     /// The inputs that have failed, with their errors. Each is described in full, so that another
     /// node can retry it without reading its split.
     pub failures: Vec<(Arc<Input>, Outcome)>,
-    /// The inputs with more tiles or boxes than fit into one task.
+    /// The inputs with more tiles or boxes than fit into one task, or that await an answer.
     pub unfinished: InputSet,
     /// How many tiles or boxes the unfinished inputs have left.
     pub regions_left: u32,
@@ -298,6 +308,8 @@ pub struct TaskReport {
     pub warnings: BTreeMap<String, WarnedRows>,
     /// The arithmetic that the node has chosen for the job.
     pub choice: ArithmeticChoice,
+    /// The state of the job's calls, if its model is an endpoint.
+    pub calls: CallReport,
 }
 
 /// What the reads of one task show about the health of the job's source. URLs do not count, because
@@ -378,14 +390,16 @@ pub type DeviceName = Arc<str>;
 /// Why a node cannot run a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
-    /// The model's files could not be read, or the subprocess that runs it was killed. A retry may
-    /// succeed.
+    /// The model's files could not be read, the subprocess that runs it was killed, or the server of
+    /// its endpoint is away. A retry may succeed.
     Unavailable(String),
     /// The model was rejected, and a retry will probably fail too.
     Refused(String),
     /// The model has worked, but its runners now keep failing. The node restarts them with a
     /// growing delay, and reports this until one of them completes a task.
     RunnerFailing(String),
+    /// The model is an endpoint for which the node has no server. That is no fault of the node.
+    NoEndpoint(String),
 }
 
 impl LoadFailure {
@@ -394,7 +408,8 @@ impl LoadFailure {
         match self {
             LoadFailure::Unavailable(reason)
             | LoadFailure::Refused(reason)
-            | LoadFailure::RunnerFailing(reason) => reason,
+            | LoadFailure::RunnerFailing(reason)
+            | LoadFailure::NoEndpoint(reason) => reason,
         }
     }
 

@@ -158,6 +158,10 @@ impl Jobs {
         let id = JobId(self.next_id);
         self.next_id += 1;
         self.revision += 1;
+        // Each job with a prompt has a model of its own, which `models` should not list.
+        if spec.output.calls_endpoint() {
+            self.models.remove(&model.name);
+        }
         self.jobs.insert(id, Job::new(id, spec, model, inputs, at, self.uptime));
         self.unfinished.insert(id);
         id

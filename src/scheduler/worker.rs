@@ -5,6 +5,7 @@
 //! | `lease` | the inputs of one job that the node owns |
 //! | `shard_reader` | reads ranges of shards, and keeps their inputs until the node gets their lease |
 //! | `downloads` | chooses which of the leased URLs the node downloads next |
+//! | `calls` | the inputs that await the answers of an endpoint |
 //! | `task_report` | turns the result of a task into held rows and a small report |
 //!
 //! A worker runs one task at a time (guarantee P8). It accepts an assignment only if it comes from
@@ -23,6 +24,7 @@
 //! If a leader expects token 7 and receives token 8 without a result, the result went to another
 //! leader, or was lost in transit or in a crash. The leader then leases the inputs again.
 
+mod calls;
 mod downloads;
 mod lease;
 pub(crate) mod loaded_models;
@@ -35,8 +37,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dlc_protocol::failpoints::{self, Failpoint};
+use dlc_protocol::model::ModelKey;
 use dlc_protocol::parts::WriterStatus;
 use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
+use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::leases::LeaseUpdate;
 use dlc_protocol::scheduler::splits::ReadOrder;
 use dlc_protocol::scheduler::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
@@ -47,6 +51,7 @@ use dlc_protocol::source::listing::ListRequest;
 use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
 
 use crate::state::Jobs;
+use crate::worker::calls::OpenCalls;
 use crate::worker::lease::{LeasedInput, OwnLease};
 use crate::worker::loaded_models::LoadedModels;
 use crate::worker::row_store::RowStore;
@@ -80,6 +85,8 @@ pub enum WorkerOutput {
     Read(ListRequest),
     /// Start and drop downloads, and call [`Worker::handle_downloads`].
     Download(DownloadOrder),
+    /// Give up the calls and the answers of these inputs, in the job that has this model.
+    DropCalls(ModelKey, InputSet),
 }
 
 /// One node's scheduling state: its leader, its leases, its running task and its rows.
@@ -93,6 +100,7 @@ pub struct Worker {
     running: Option<AcceptedTask>,
     leases: BTreeMap<JobId, OwnLease>,
     shard_readers: BTreeMap<JobId, ShardReader>,
+    calls: OpenCalls,
     /// The revision of the jobs with which the leases were last compared.
     revision: u64,
     /// The ended jobs whose downloads the driver has yet to drop.
@@ -287,8 +295,9 @@ impl Worker {
         let lease = self.leases.entry(assignment.job).or_default();
         let leased = lease.begin_task(&assignment.inputs);
         let mut inputs = Vec::from_iter(leased.iter().map(LeasedInput::for_task));
-        self.running = Some(AcceptedTask::new(&assignment, leased));
+        self.running = Some(AcceptedTask::new(&assignment, leased, lease.unfinished()));
         let Assignment { id, job, model, output, parameters, isolates_decoder, .. } = assignment;
+        let canary = assignment.canary.as_ref().map(|(canary, _)| canary.index);
         // A task that retries failed inputs may also get a canary, which the job has read
         // successfully before. Reading it again shows whether the dataset is still accessible.
         if let Some((Canary { index, content }, holders)) = assignment.canary {
@@ -299,7 +308,7 @@ impl Worker {
             let Some(lease) = self.leases.get_mut(&job) else { continue };
             prefetches.push(Prefetch { model, decoding, inputs: lease.prefetch(depth as usize) });
         }
-        let unfinished = self.leases.iter().filter(|(_, lease)| lease.has_unfinished());
+        let unfinished = self.leases.iter().filter(|(_, lease)| !lease.unfinished().is_empty());
         let unfinished_jobs = unfinished.map(|(job, _)| *job).collect();
         Task {
             id,
@@ -312,6 +321,8 @@ impl Worker {
             holders: BTreeMap::new(),
             isolates_decoder,
             unfinished_jobs,
+            canary,
+            is_closing: assignment.is_closing,
         }
     }
 
@@ -332,8 +343,14 @@ impl Worker {
         self.token += 1;
         self.models.handle_task_result(now, &task.model, &result);
         let report = task.report(result, &mut self.rows);
-        if let Some(lease) = self.leases.get_mut(&task.assigned.job) {
-            lease.end_task(&report);
+        let job = task.assigned.job;
+        let mut unfinished = report.unfinished.clone();
+        // Unlike tiles, a call also survives a task that lacks its input.
+        if task.calls_endpoint {
+            unfinished = self.calls.end_task(job, &task.model, &task.inputs(), &unfinished);
+        }
+        if let Some(lease) = self.leases.get_mut(&job) {
+            lease.end_task(&report.computed, &unfinished);
         }
         self.result = Some(report);
         self.report_now();
@@ -348,6 +365,10 @@ impl Worker {
                 inputs: Vec::new(),
                 urls: Vec::new(),
             }));
+        }
+        let owned = |job| self.leases.get(&job).map(OwnLease::owned);
+        if let Some((model, inputs)) = self.calls.take_abandoned(owned) {
+            return Some(WorkerOutput::DropCalls(model, inputs));
         }
         for (job, lease) in &mut self.leases {
             if let Some(order) = lease.poll_downloads(now, *job) {

@@ -11,6 +11,8 @@ use crate::record::{Record, Value};
 pub enum ColumnType {
     /// UTF-8 text.
     Text,
+    /// True or false.
+    Boolean,
     /// A 64-bit integer.
     Integer,
     /// A 32-bit float.
@@ -29,8 +31,8 @@ pub enum ColumnType {
     /// The bytes of a PNG file. A table stores them in Hugging Face's image format: a struct of
     /// `bytes` and a null `path`. This type must not be nested in a `List`.
     Png,
-    /// A field of a struct that has this type, or is null. A top-level column can be null without
-    /// this wrapper.
+    /// A field of a struct, or an element of a list, that has this type or is null. A top-level
+    /// column can be null without this wrapper.
     Optional(Box<ColumnType>),
 }
 

@@ -42,6 +42,7 @@ fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
     match value {
         Some(Value::Text(text)) if is_formula(text) => format!("'{text}").into_bytes().into(),
         Some(Value::Text(text)) => text.as_bytes().into(),
+        Some(Value::Boolean(value)) => value.to_string().into_bytes().into(),
         Some(Value::Integer(number)) => number.to_string().into_bytes().into(),
         Some(Value::Float(number)) => format!("{number:.6}").into_bytes().into(),
         Some(Value::Double(number)) => number.to_string().into_bytes().into(),
@@ -117,6 +118,7 @@ impl Serialize for JsonValue<'_> {
                 JsonValue(kind, value).serialize(serializer)
             }
             JsonValue(ColumnType::Text, Value::Text(text)) => serializer.serialize_str(text),
+            JsonValue(ColumnType::Boolean, Value::Boolean(value)) => value.serialize(serializer),
             JsonValue(ColumnType::Integer, Value::Integer(number)) => number.serialize(serializer),
             JsonValue(ColumnType::Float, Value::Float(number)) => {
                 serializer.serialize_f64((*number).into())

@@ -33,8 +33,8 @@ pub enum TableError {
     NestedInCsv(String),
     /// CSV was requested for a table with this column of structs.
     #[error(
-        "CSV cannot hold the column `{0}`, because --also and --metadata give structs: write to a \
-         file that ends in .parquet or .jsonl, or print JSON Lines with `--out - --json`"
+        "CSV cannot hold the column `{0}`, because it is a struct: write to a file that ends in \
+         .parquet or .jsonl, or print JSON Lines with `--out - --json`"
     )]
     StructInCsv(String),
 }

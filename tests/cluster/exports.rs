@@ -595,6 +595,8 @@ fn a_model_that_needs_a_prompt_is_refused_before_its_weights_are_downloaded() {
     let fixture = Fixture::new("logits");
     fixture.write_checkpoint("sam", json!({"model_type": "sam2", "architectures": ["Sam2Model"]}));
     fixture.write_checkpoint("blip", json!({"model_type": "blip"}));
+    let classes = ["Qwen3VLForConditionalGeneration"];
+    fixture.write_checkpoint("qwen", json!({"model_type": "qwen3_vl", "architectures": classes}));
     fixture.write_checkpoint("both", json!({"model_type": "owlv2"}));
     fixture.write("hub/some/both/onnx/model.onnx", "graph");
     fixture.write("hub/some/onnx/config.json", r#"{"model_type": "grounding-dino"}"#);
@@ -603,6 +605,7 @@ fn a_model_that_needs_a_prompt_is_refused_before_its_weights_are_downloaded() {
     for (model, expected, downloads) in [
         ("some/sam", "`sam2` needs a prompt", 4),
         ("some/blip", "`blip` generates text", 4),
+        ("some/qwen", "--endpoint URL --prompt TEXT", 4),
         ("some/both", "`owlv2` needs a text", 4),
         ("some/onnx", "`grounding-dino` needs a text", 1),
         ("hub/some/sam", "choose a model for semantic segmentation", 0),

@@ -23,6 +23,7 @@ import pyarrow.parquet
 import pytest
 import torch
 import transformers
+from chat_server import ChatServer, completion
 from conftest import ROOT, wait_until
 from pages import HOW_TO, Page, check_output
 from PIL import ImageOps
@@ -174,6 +175,24 @@ def test_own_model(page, store, sample):
 
     write_model("dinov2.onnx", "image_embeds", numpy.ones((3, 16)))
     page.run()
+
+
+def test_prompts(page):
+    # `make model-test PARTS=prompts` has real servers.
+    page.skip("llama-server")
+    Path("photos").rename("scans")
+    receipt = {"shop": "Tea House", "total": 4.5}
+    with ChatServer() as server:
+        server.reply = lambda call: completion(json.dumps(receipt))
+        page.replacements["http://localhost:8000/v1"] = server.url
+        page.run()
+        page.run()
+        page.run()
+        assert list(pandas.read_parquet("receipts")["total"]) == [4.5] * 40
+        page.run_python()
+        assert page.variables["table"]["shop"][0].as_py() == "Tea House"
+    page.skip("dlc node --join")
+    page.skip("#!/bin/bash")
 
 
 def test_resume(page, flowers):

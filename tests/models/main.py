@@ -20,6 +20,7 @@
 | `full-decode` | ResNet-18 and DINOv2 on 12-megapixel JPEGs and panoramas |
 | `large` | a model of 2.5 GB on two nodes, and the memory of its runners |
 | `preprocessing` | FUNCTIONS generated preprocessing functions, 500 by default, from SEED |
+| `prompts` | SmolVLM in llama.cpp and in `transformers serve`, through `--endpoint` |
 | `coco` | the mAP of DETR, if COCO names a directory with the images and their instances.json |
 
 The arguments select parts. ONLY selects the models whose names match a regular expression.
@@ -267,6 +268,12 @@ def test_yolo():
         yolo.check_trained_model(architecture)
 
 
+def test_prompts():
+    import prompts
+
+    judge_all(prompts.CASES, photographs(3))
+
+
 def test_full_decode():
     import large_inputs
 
@@ -310,6 +317,7 @@ PARTS = {
     "full-decode": test_full_decode,
     "large": test_large,
     "preprocessing": test_preprocessing,
+    "prompts": test_prompts,
     "coco": test_coco,
 }
 

@@ -215,7 +215,11 @@ impl Sim {
         let is_large = self.streams.workload.chance(50);
         let output = if is_large { OutputSpec::embedding() } else { OutputSpec::default() };
         let spec = JobSpec::new(model_key(model), &dataset);
-        self.submit_job(host, JobSpec { batch_size: Some(batch), weight, output, ..spec });
+        let mut spec = JobSpec { batch_size: Some(batch), weight, output, ..spec };
+        if is_large {
+            spec = self.with_endpoint(spec);
+        }
+        self.submit_job(host, spec);
     }
 
     pub fn infer_first(&mut self, host: HostId, dataset: &str, limit: u64) {

@@ -20,6 +20,7 @@ use dlc_protocol::types::{NodeId, Rng, Time};
 use crate::availability::HealthSamples;
 use crate::clients::Clients;
 use crate::connections::Connections;
+use crate::endpoints::Endpoints;
 use crate::host::{Host, PingInput};
 use crate::invariants::{InvariantChecker, Violation};
 use crate::long_inputs::LongInputs;
@@ -123,6 +124,7 @@ pub struct Sim {
     pub parts: Parts,
     pub poison: Poison,
     pub long_inputs: LongInputs,
+    pub endpoints: Endpoints,
     pub model_loads: ModelLoads,
     pub faulty_devices: DeviceScript,
     pub clients: Clients,
@@ -185,6 +187,7 @@ impl Sim {
             parts: Parts::new(seed),
             poison: Poison::for_seed(seed),
             long_inputs: LongInputs::for_seed(seed),
+            endpoints: Endpoints::default(),
             model_loads: ModelLoads::for_seed(seed),
             faulty_devices: |_, _| false,
             clients: Clients::default(),

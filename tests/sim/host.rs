@@ -83,6 +83,7 @@ pub struct Process {
     /// The task that the infer thread is running.
     pub running_task: Option<AssignmentId>,
     pub progress: Progress,
+    pub calls: crate::endpoints::Calls,
     pub downloads: crate::web::Downloads,
     pub loaded_models: BTreeSet<ModelKey>,
     /// Number of fetches in progress.
@@ -312,6 +313,7 @@ impl Sim {
             next_token: 0,
             running_task: None,
             progress: Progress::new(),
+            calls: Default::default(),
             downloads: BTreeMap::new(),
             loaded_models: BTreeSet::new(),
             active_fetches: 0,
@@ -524,6 +526,7 @@ impl Sim {
             Output::StopTask => self.count("tasks of ended jobs"),
             Output::CheckSource { job, source } => self.check_source(id, job, &source),
             Output::Download(order) => self.follow_download_order(id, order),
+            Output::DropCalls { model, inputs } => self.drop_calls(id, &model, &inputs),
             Output::List(request) => self.list_page(id, request),
             Output::Write(orders) => self.send_orders(id, *orders),
             Output::WritePart { order, rows } => self.write_part(id, *order, rows),

@@ -112,7 +112,8 @@ impl Sim {
         }
         // Only a scripted device is faulty for long enough to fail a job.
         let may_fail = self.shares.was_unusable
-            || self.counter(FAULTY_TASKS) > 0 && self.model_loads.is_scripted();
+            || self.counter(FAULTY_TASKS) > 0 && self.model_loads.is_scripted()
+            || self.endpoints.has_refused();
         if record.status(true) == JobStatus::Failed && !may_fail {
             return Err(format!("job {job} has failed, although its directory was always there"));
         }

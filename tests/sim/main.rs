@@ -26,6 +26,7 @@ mod datasets;
 mod deletions;
 mod disk;
 mod disk_faults;
+mod endpoints;
 mod event_loop;
 mod fairness;
 mod faults;
@@ -97,6 +98,7 @@ fn run(seed: u64, step: Option<u64>, verbose: bool, failpoint: Option<Failpoint>
         workers::add_to_plan(&mut sim.plan, seed);
         parts::add_to_plan(&mut sim.plan, seed);
         sim.faulty_devices = runners::devices_for_seed(seed);
+        sim.endpoints = endpoints::Endpoints::for_seed(seed);
     }
     sim.schedule_plan();
     let outcome = catch_unwind(AssertUnwindSafe(|| sim.run()));

@@ -69,6 +69,9 @@ impl Sim {
             Load::Succeeds(time) => (time, Ok("the CPU".into())),
             Load::Fails(time) => (time, Err(LoadFailure::Refused("out of memory".into()))),
         };
+        if let Err(failure) = self.check_server(id, &files.key) {
+            result = Err(failure);
+        }
         let requested = [files.manifest.clone(), files.weights.clone()];
         let (read_time, found) = self.read_blobs(id, &requested);
         if found.iter().any(Option::is_none) {

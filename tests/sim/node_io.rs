@@ -266,7 +266,11 @@ impl Sim {
 
     /// Reads the inputs of a task from wherever they are, and predicts their labels.
     fn attempt_task(&mut self, id: HostId, assignment: &Task) -> Attempt {
-        if let InputRef::Shared(_) = assignment.inputs[0].content {
+        // A task may only collect the answers of an endpoint.
+        let Some(first) = assignment.inputs.first() else {
+            return Attempt { elapsed: Duration::from_micros(100), rows: Vec::new() };
+        };
+        if let InputRef::Shared(_) = first.content {
             let (elapsed, fault) = self.use_mount(id);
             let read = |TaskInput { index, content, .. }: &TaskInput| match content {
                 InputRef::Shared(file)
@@ -288,7 +292,7 @@ impl Sim {
     }
 
     /// Models the infer thread: reads a task's inputs and classifies them.
-    pub fn run_task(&mut self, id: HostId, assignment: Task) {
+    pub fn run_task(&mut self, id: HostId, mut assignment: Task) {
         self.trace.host_event(self.now, id, "run", || format!("{assignment:?}"));
         let process = self.hosts[id].process_mut().expect("node is running");
         if let Some(running) = process.running_task {
@@ -300,6 +304,11 @@ impl Sim {
         let is_loaded = process.loaded_models.contains(&assignment.model);
         self.check_task(id, &assignment);
         self.count("tasks");
+        let makes_calls = is_loaded && assignment.output.calls_endpoint();
+        let mut awaited = Vec::new();
+        if makes_calls {
+            awaited = self.remove_awaited_inputs(id, &mut assignment);
+        }
         let Attempt { mut elapsed, mut rows } = self.attempt_task(id, &assignment);
         if is_loaded && !self.survives_decoding(id, &assignment, &mut rows) {
             return;
@@ -316,6 +325,15 @@ impl Sim {
             elapsed += self.streams.devices.duration_between(service_time, service_time * 2);
         }
         let boot = self.boot_id(id);
+        if makes_calls {
+            let mut result = TaskResult::new(assignment.id, rows, Duration::ZERO);
+            // Decoding is far quicker than a model.
+            return self.after_in_process(elapsed / 10, boot, move |sim| {
+                sim.make_calls(id, &assignment, awaited, &mut result);
+                sim.hosts[id].process_mut().expect("node is running").running_task = None;
+                sim.handle_node(id, NodeEvent::TaskDone(result));
+            });
+        }
         let suspended = self.suspend_long_inputs(id, &assignment, &mut rows);
         // A broken runner would lose the progress of suspended inputs, which is not modelled.
         let may_break = is_loaded && suspended.is_empty();

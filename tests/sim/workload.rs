@@ -245,6 +245,7 @@ impl Sim {
         for model in ["lenet", "resnet50"] {
             self.after(Duration::from_secs(7), move |sim| sim.publish_model(model));
         }
+        self.after(Duration::from_secs(7), Sim::publish_prompts);
         for (at, operation) in self.plan.operations.clone() {
             self.after(at, move |sim| sim.run_operation(operation));
         }

@@ -7,8 +7,10 @@
 //! Otherwise the rows go to SDFS. For `--out FILE`, this command downloads them, and then frees
 //! them. It uses a *lasting* node of a running cluster, or a *temporary* node that ends with it.
 
+mod answers;
 pub(crate) mod dataset;
 pub(crate) mod destination;
+mod prompt;
 mod submission;
 
 use std::io::IsTerminal as _;
@@ -16,8 +18,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dlc_client::jobs::request::{EXECUTION, INPUTS, JobRequest, OUTPUT, OptionError, RowOptions};
-use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
+use dlc_client::jobs::{self, IfIncomplete, PreparedJob, prompts};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
+use dlc_endpoint::Prompt;
 use dlc_model::postprocess::{self, ROWS};
 use dlc_protocol::client::{JobSummary, PublishedModel, Refusal};
 use dlc_protocol::job::{ExtraColumn, OutputSpec};
@@ -33,6 +36,7 @@ use dlc_util::{parent, progress};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 
+use self::prompt::{PromptArguments, PromptUsageError};
 use self::submission::Submission;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::jobs::wait;
@@ -84,6 +88,8 @@ pub struct InferArguments {
     /// LIST may also be a file NAME.txt with one label per line, which may contain commas.
     #[arg(long, value_name = "LIST", help_heading = ROWS)]
     labels: Option<String>,
+    #[command(flatten)]
+    pub(crate) prompt: PromptArguments,
     /// auto, cpu, cuda, cuda:N or webgpu [default: auto]
     ///
     /// In a running cluster, each node has its own device, which `node --device` sets.
@@ -133,6 +139,23 @@ impl InferArguments {
         request
     }
 
+    /// Returns the prompt of a job with `--endpoint`, and `None` for any other job.
+    fn prompt(&self) -> Result<Option<Prompt>, UsageError> {
+        Ok(self.prompt.prompt(&self.request.model)?)
+    }
+
+    fn check_prompt(&self) -> Result<(), PromptUsageError> {
+        let Some(prompt) = self.prompt.prompt(&self.request.model)? else { return Ok(()) };
+        for (name, value) in [("--labels", &self.labels), ("--device", &self.device)] {
+            if value.is_some() {
+                return Err(PromptUsageError::Option(name));
+            }
+        }
+        prompt::check_row_options(&self.request.rows)?;
+        prompt.columns()?;
+        Ok(())
+    }
+
     /// Checks the combinations of arguments that clap cannot check.
     pub(crate) fn check_usage(&self) -> Result<(), UsageError> {
         if let (Some(out), Some(report)) = (&self.out, &self.report)
@@ -145,6 +168,7 @@ impl InferArguments {
             return Err(UsageError::OutputForOut(table.clone()));
         }
         self.check_placement()?;
+        self.check_prompt()?;
         self.out.iter().chain(&self.report).try_for_each(|path| check_scheme(path))?;
         let out = self.out.clone().filter(|out| destination::is_destination(out));
         self.request_for(out).check_options()?;
@@ -193,14 +217,16 @@ pub(crate) fn infer(
     if !arguments.share.is_empty() && caller.node == NodeKind::Lasting {
         return Err(UsageError::ShareOfCluster.into());
     }
+    arguments.prompt.check_node(caller.node).map_err(UsageError::from)?;
+    let prompt = arguments.prompt()?;
     if arguments.out.is_none() && caller.node == NodeKind::Lasting {
         return announce(prepare(client, arguments, None, caller.node)?.submit(client)?);
     }
     let out = arguments.out.as_deref().unwrap_or(STDOUT);
     let report = arguments.report.as_deref().map(ReportFile::open).transpose()?;
     let suggestion = match arguments.request.rows.precision {
-        None => Suggestion::HalfPrecision,
-        Some(_) => Suggestion::None,
+        None if prompt.is_none() => Suggestion::HalfPrecision,
+        _ => Suggestion::None,
     };
     if destination::is_destination(out) {
         let root = destination::resolve(client, out)?;
@@ -221,20 +247,47 @@ pub(crate) fn infer(
         // CSV could not hold an embedding or boxes.
         path.format = TableFormat::JsonLines;
     }
-    path.check(known_columns(&arguments.request.rows))?;
+    path.check(match &prompt {
+        Some(prompt) => postprocess::schema(&prompts::output_of(prompt, &arguments.request)?),
+        None => known_columns(&arguments.request.rows),
+    })?;
+    // The Python package deletes its temporary file, together with the file's directory.
+    let file = path.file().filter(|_| !arguments.temporary_out);
     let prepared = prepare(client, arguments, None, caller.node)?;
     let output = path.open(postprocess::schema(&prepared.spec.output))?;
     let job = prepared.submit(client)?;
     if caller.node == NodeKind::Lasting {
         notice(&format!("submitted job {job}"));
     }
-    match wait_and_write(client, job, arguments, output, report, suggestion, caller) {
-        Err(CommandError::Client(ClientError::Interrupted)) => match caller.node {
-            NodeKind::Lasting => Err(InferError::JobLeftRunning { job, out: out.into() }.into()),
-            NodeKind::Temporary => Err(InferError::JobDiscarded.into()),
-        },
-        result => result,
+    let is_trial = arguments.request.limit.is_some() || arguments.out.is_none();
+    if prompt.is_some() && caller.node == NodeKind::Temporary && !is_trial {
+        notice(
+            "warning: after an interruption, this command pays for all answers again. Only a job \
+             with `--out DIR/` can be continued",
+        );
     }
+    let mut is_written = false;
+    let table = FileTable { output, is_written: &mut is_written };
+    let error = match wait_and_write(client, job, arguments, table, report, suggestion, caller) {
+        Ok(output) => return Ok(output),
+        Err(error) => error,
+    };
+    let is_interrupted = matches!(error, CommandError::Client(ClientError::Interrupted));
+    if is_interrupted && caller.node == NodeKind::Lasting {
+        return Err(InferError::JobLeftRunning { job, out: out.into() }.into());
+    }
+    if prompt.is_some() && !is_written {
+        answers::rescue(client, job, file, is_interrupted, caller);
+        return Err(if is_interrupted { InferError::JobEnded.into() } else { error });
+    }
+    Err(if is_interrupted { InferError::JobDiscarded.into() } else { error })
+}
+
+/// Where `infer --out FILE` writes its rows.
+struct FileTable<'a> {
+    output: TableOutput,
+    /// Is set once `output` has all rows, even if the command then fails.
+    is_written: &'a mut bool,
 }
 
 /// Returns whether `error` says that no node may read the dataset, or write to the directory of
@@ -284,7 +337,9 @@ fn prepare(
     let JobRequest { model, dataset, out, limit, column, keep, rows, .. } = &request;
     // If both the model and the dataset are wrong, report the model, which is the first argument.
     // Do so only for a plain name, because other models may need a slow export.
-    let is_name = ModelName::resolve(model).is_ok()
+    let prompt = arguments.prompt()?;
+    let is_name = prompt.is_none()
+        && ModelName::resolve(model).is_ok()
         && !registry::is_onnx_path(model)
         && !Path::new(model).exists();
     let kept = keep.iter().map(|name| KeptColumn::new(name)).collect();
@@ -307,6 +362,13 @@ fn prepare(
     }
     let has_table = out.as_deref().is_some_and(destination::may_have_table);
     request.dataset = dataset.name;
+    if let Some(prompt) = prompt {
+        let mut job = prompts::prepare(client, request, &prompt)?;
+        job.unshared = dataset.unshared;
+        let model = prompt.model.escape_debug();
+        notice(&format!("{model} runs in a server, so its rows are unverified"));
+        return Ok(job);
+    }
     let model = jobs::find_model(client, &request)?;
     let mut job = request.prepare(client, &model, labels)?;
     // The commissioned job reads flowers that were uploaded, and gets no notice.
@@ -336,7 +398,7 @@ fn wait_and_write(
     client: &mut Client,
     job: JobId,
     arguments: &InferArguments,
-    output: TableOutput,
+    FileTable { output, is_written }: FileTable,
     report: Option<ReportFile>,
     suggestion: Suggestion,
     caller: &mut Caller,
@@ -353,6 +415,7 @@ fn wait_and_write(
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
     let written = output.write(results, caller)?;
+    *is_written = true;
     let times = Times::until_now(caller.started, started);
     json["bytes"] = json!(written.bytes);
     // The table comes first, so that a failure of the report loses no rows.
@@ -364,7 +427,7 @@ fn wait_and_write(
     let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
     let times = times.with_total_since(caller.started);
     times.add_to(&mut json);
-    let mut text = summary::of_file(shown_path, &written, times);
+    let mut text = summary::of_file(&ended, shown_path, &written, times);
     add_accuracy(client, &ended, &mut text, &mut json);
     text += &summary::name_listers(&ended);
     // Nothing shows that the reader of a pipe has kept the rows, so only a file frees them.
@@ -403,6 +466,8 @@ fn follow(
 ) -> Result<JobSummary, CommandError> {
     let mut may_warn = node == NodeKind::Temporary;
     wait::follow_with(client, job, node, suggestion, |running| {
+        // A job with an endpoint has had its warning at the start.
+        may_warn &= !running.info.output.calls_endpoint();
         if may_warn && estimate_seconds(running) > Some(LONG_JOB_SECONDS) {
             may_warn = false;
             progress::notice(
@@ -459,6 +524,9 @@ enum InferError {
     /// for this command.
     #[error("interrupted: the job has ended with this command, and its rows are discarded")]
     JobDiscarded,
+    /// As `JobDiscarded`, but the job's answers are saved in another file.
+    #[error("interrupted: the job has ended with this command")]
+    JobEnded,
 }
 
 impl Failure for InferError {
@@ -469,7 +537,7 @@ impl Failure for InferError {
     fn exit_status(&self) -> u8 {
         match self {
             Self::TableErrorRows { .. } => EXIT_BAD_ROWS,
-            Self::JobLeftRunning { .. } | Self::JobDiscarded => EXIT_INTERRUPTED,
+            Self::JobLeftRunning { .. } | Self::JobDiscarded | Self::JobEnded => EXIT_INTERRUPTED,
         }
     }
 }
@@ -517,6 +585,9 @@ pub enum UsageError {
          local file that ends in .parquet, .jsonl or .csv"
     )]
     InvalidDestination(String),
+    /// The options of a job with `--endpoint` are unusable.
+    #[error(transparent)]
+    Prompt(#[from] PromptUsageError),
     /// An option needs `--out DIR/`, or cannot be used with it.
     #[error(transparent)]
     Options(#[from] OptionError),

@@ -138,7 +138,8 @@ fn show_progress(bar: &ProgressBar, summary @ JobSummary { info, stats, .. }: &J
         0 => String::new(),
         count => format!("{} unchanged, ", HumanCount(count)),
     };
-    bar.set_message(format!("{listing}{unchanged}{}", action(info)));
+    let tokens = summary::describe_tokens(summary);
+    bar.set_message(format!("{listing}{unchanged}{}{tokens}", action(info)));
     // A lower bound as the length would promise an early end, and the rate of a job that is held
     // back would promise a late end.
     match summary.expected_total().filter(|_| summary.held_back_by.is_none()) {
@@ -161,6 +162,7 @@ fn action(info: &JobInfo) -> &'static str {
         OutputKind::Matting => "matting",
         OutputKind::Depth => "estimating depth",
         OutputKind::Raw => "inference",
+        OutputKind::Answer => "prompting",
     }
 }
 
@@ -262,6 +264,9 @@ fn summarize(ended: &JobSummary) -> String {
         (None, Some(place)) => format!("Job {job} has ended, and its {count} went to {place}"),
         (None, None) => format!("Job {job} has ended: `results {job} FILE` writes its {count}"),
     };
+    if info.parts.is_none() && info.output.calls_endpoint() {
+        text += &format!("\nIt has used {}", summary::format_usage(ended.usage));
+    }
     text += &summary::name_listers(ended);
     if info.accuracy.is_some() && rows_moved_to.is_none() {
         text += &format!("\n`evaluate {job}` compares the labels with the true ones");
@@ -274,7 +279,7 @@ fn summarize(ended: &JobSummary) -> String {
 
 /// Returns one line for each cause of error rows, stale results, skipped paths or warnings, below
 /// a heading for each kind.
-fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<String> {
+fn describe_omissions(JobSummary { info, omissions, usage, .. }: &JobSummary) -> Vec<String> {
     let job = info.job;
     let Omissions { errors, skipped } = omissions;
     let line = |group: &Group, cause: &str| {
@@ -309,6 +314,11 @@ fn describe_omissions(JobSummary { info, omissions, .. }: &JobSummary) -> Vec<St
         lines.extend(files.map(|group| line(group, &format!("not an image: {}", group.cause))));
         lines.extend(skipped.others.groups().into_iter().map(|group| line(group, &group.cause)));
         lines.extend(skipped.shard_hint());
+    }
+    if usage.lost_calls > 0 {
+        let calls = counted(usage.lost_calls, "call");
+        lines
+            .push(format!("job {job} has got no response to {calls}, which a server may bill too"));
     }
     if info.warnings.total() > 0 {
         lines.push(format!("job {job} has {}:", counted(info.warnings.total(), "warning")));

@@ -12,6 +12,7 @@
 
 mod meeting;
 
+use std::ffi::OsString;
 use std::io::{self, ErrorKind, Read as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
@@ -138,6 +139,19 @@ fn variable<T: std::str::FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+/// Leaves out the value of `--endpoint`, because each task of one command may have its own server.
+fn without_endpoint(mut words: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut kept = Vec::new();
+    while let Some(word) = words.next() {
+        if word == "--endpoint" {
+            words.next();
+        } else if !word.as_encoded_bytes().starts_with(b"--endpoint=") {
+            kept.push(word);
+        }
+    }
+    kept
+}
+
 impl Task {
     /// Reads this task's identity from Slurm's environment variables. Returns `None` unless `srun`
     /// has started this process together with others.
@@ -146,7 +160,7 @@ impl Task {
         // The step id tells `srun` from a batch script, which has the other variables too.
         let step: String = variable("SLURM_STEP_ID").or_else(|| variable("SLURM_STEPID"))?;
         let cluster: Option<String> = variable("SLURM_CLUSTER_NAME");
-        let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+        let arguments = without_endpoint(std::env::args_os().skip(1));
         let command = (cluster, step, std::env::current_dir().ok(), arguments);
         Some(Task {
             job: variable("SLURM_JOB_ID").or_else(|| variable("SLURM_JOBID"))?,
@@ -336,4 +350,23 @@ fn reachable_ip() -> IpAddr {
     let others = others.into_iter().flatten().map(|ip| SocketAddr::new(ip, 9));
     let mut sources = named.into_iter().chain(others).filter_map(source_ip_for);
     sources.find(|ip| !ip.is_loopback()).unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_with_their_own_servers_run_the_same_command() {
+        let words = |line: &str| without_endpoint(line.split(' ').map(OsString::from));
+        let first = words("infer vlm scans --endpoint http://localhost:8000/v1 --prompt Read");
+        assert_eq!(
+            first,
+            words("infer vlm scans --endpoint=http://localhost:8001/v1 --prompt Read")
+        );
+        assert_ne!(
+            first,
+            words("infer vlm scans --endpoint http://localhost:8000/v1 --prompt Sum")
+        );
+    }
 }

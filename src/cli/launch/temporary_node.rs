@@ -50,9 +50,10 @@ const BYTES_AMPLE: u64 = (2 << 30) + BYTES_LOW;
 const NO_INTRODUCER_PORT: u16 = 1;
 /// The variables of dlc that a temporary node inherits. They describe this machine, whereas all
 /// others describe a deployed node and its cluster.
-const INHERITED_VARIABLES: [&str; 8] = [
+const INHERITED_VARIABLES: [&str; 9] = [
     "DLC_BFLOAT16",
     "DLC_DEVICE",
+    dlc_endpoint::KEY_VARIABLE,
     "DLC_GPU_LIBRARIES",
     "DLC_LOW_PRIORITY",
     "DLC_MODELS",
@@ -64,7 +65,10 @@ const INHERITED_VARIABLES: [&str; 8] = [
 const DIRECTORY_PREFIX: &str = "dlc-node-";
 /// The file in the data directory that the command keeps locked. It contains the boot id.
 const OWNER_FILE: &str = "owner";
+/// The node's log. It is locked until both the command and the node have closed it.
 const STDERR_FILE: &str = "stderr";
+/// How long the node of a killed command may take to store its rows, and to exit.
+const ORPHAN_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long the command waits for its node's address, and for a connection. A busy machine may need many times
 /// the usual fraction of a second.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
@@ -235,7 +239,11 @@ impl TemporaryNode {
         served: &command::Command,
     ) -> Result<(TemporaryNode, Client), TemporaryNodeError> {
         let parent = std::env::temp_dir();
-        remove_abandoned(&parent);
+        // The node of a killed command may still be writing to the same table, and would refuse this
+        // command.
+        let patience =
+            if served.destination().is_some() { ORPHAN_TIME_MAX } else { Duration::ZERO };
+        remove_abandoned(&parent, patience);
         let failed = |cause| TemporaryNodeError::Directory { parent: parent.clone(), cause };
         let directory = NodeDirectory::create(&parent).map_err(failed)?;
         let path = directory.path.path();
@@ -376,6 +384,7 @@ fn node_command(program: &Path, cluster: &Cluster, served: &command::Command) ->
     if let command::Command::Infer(infer) = served {
         command.args(infer.device.iter().flat_map(|device| ["--device", device]));
         command.args(infer.share.iter().flat_map(|url| ["--share", url]));
+        command.args(infer.prompt.node_arguments());
     }
     if let command::Command::Train { options, .. } = served {
         command.args(options.share.iter().flat_map(|url| ["--share", url]));
@@ -445,6 +454,8 @@ impl NodeDirectory {
             owner.write_all(&fs::read(BOOT_ID_FILE).unwrap_or_default())?;
         }
         let log = File::create_new(path.path().join(STDERR_FILE))?;
+        // Without this lock, a later command merely does not wait for the node.
+        let _ = log.lock();
         Ok(NodeDirectory { _owner: owner, log, path: RemovedOnDrop(path) })
     }
 }
@@ -462,12 +473,29 @@ fn has_prefix(path: &Path) -> bool {
         .is_some_and(|name| name.as_encoded_bytes().starts_with(DIRECTORY_PREFIX.as_bytes()))
 }
 
-/// Removes the directories of this user's commands that were killed together with their nodes.
-fn remove_abandoned(parent: &Path) {
+/// Removes the directories of this user's killed commands. If such a command's node still runs, this
+/// waits for its end, but no longer than `patience`.
+fn remove_abandoned(parent: &Path, patience: Duration) {
+    let deadline = Instant::now() + patience;
     let paths = fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path());
     for path in paths.filter(|path| has_prefix(path) && is_abandoned(path).unwrap_or(false)) {
-        let _ = fs::remove_dir_all(path);
+        if await_node(&path, deadline) {
+            let _ = fs::remove_dir_all(path);
+        }
     }
+}
+
+/// Returns whether the node with the data directory `path` has ended by the `deadline`.
+fn await_node(path: &Path, deadline: Instant) -> bool {
+    let Ok(log) = File::options().write(true).open(path.join(STDERR_FILE)) else { return true };
+    let is_running = || matches!(log.try_lock(), Err(fs::TryLockError::WouldBlock));
+    if is_running() && Instant::now() < deadline {
+        terminal::notice("waiting for the node of a killed command, which stores its last rows");
+    }
+    while is_running() && Instant::now() < deadline {
+        std::thread::sleep(EXIT_POLL_PERIOD);
+    }
+    !is_running()
 }
 
 /// Returns whether `path` is a data directory of this user whose command has died.
@@ -508,7 +536,7 @@ mod tests {
             unlocked("dlc-node-starting", b""),
             unlocked("unrelated", &boot_id),
         ];
-        remove_abandoned(parent.path());
+        remove_abandoned(parent.path(), Duration::ZERO);
         assert!(!dead.exists());
         for path in kept {
             assert!(path.exists(), "{path:?}");

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use dlc_protocol::client::JobSummary;
 use dlc_protocol::parts::{Landmark, PartsSpec, RunSummary};
+use dlc_protocol::scheduler::calls::Usage;
 use dlc_protocol::text::list;
 use dlc_util::terminal::counted;
 use dlc_util::units::{format_bytes, format_number, format_seconds};
@@ -73,11 +74,33 @@ impl Times {
     }
 }
 
-/// Summarizes a table that the command has written itself, to the file `path`, or to a stream if
-/// `path` is `None`.
-pub(crate) fn of_file(path: Option<&str>, written: &WrittenTable, times: Times) -> String {
+/// Returns a phrase such as ", 31 M input and 2.4 M output tokens", if the server of a job's endpoint
+/// has counted any. Otherwise returns an empty string.
+pub(crate) fn describe_tokens(JobSummary { usage, .. }: &JobSummary) -> String {
+    if usage.input_tokens == 0 && usage.output_tokens == 0 {
+        return String::new();
+    }
+    format!(", {}", format_usage(*usage))
+}
+
+pub(crate) fn format_usage(Usage { input_tokens, output_tokens, .. }: Usage) -> String {
+    let format = |count: u64| match count as f64 {
+        count @ MILLION.. => format!("{} M", format_number(count / MILLION)),
+        _ => HumanCount(count).to_string(),
+    };
+    format!("{} input and {} output tokens", format(input_tokens), format(output_tokens))
+}
+
+/// Summarizes the table of the job `ended`, which the command has written itself: to the file
+/// `path`, or to a stream if `path` is `None`.
+pub(crate) fn of_file(
+    ended: &JobSummary,
+    path: Option<&str>,
+    written: &WrittenTable,
+    times: Times,
+) -> String {
     let rows = counted(written.rows, "row");
-    let pace = times.describe(written.rows);
+    let pace = times.describe(written.rows) + &describe_tokens(ended);
     let size = format_bytes(written.bytes);
     match path {
         Some(path) => format!("wrote {rows} to {path} {pace}, {size}"),
@@ -87,7 +110,7 @@ pub(crate) fn of_file(path: Option<&str>, written: &WrittenTable, times: Times) 
 
 /// Summarizes the table in the directory `out`.
 pub(crate) fn of_parts(
-    JobSummary { info, stats, .. }: &JobSummary,
+    ended @ JobSummary { info, stats, .. }: &JobSummary,
     out: &str,
     times: Times,
 ) -> String {
@@ -107,7 +130,7 @@ pub(crate) fn of_parts(
     }
     let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
     let comma = if counts.len() > 1 { "," } else { "" };
-    let pace = times.describe(computed);
+    let pace = times.describe(computed) + &describe_tokens(ended);
     let mut text = format!("{out} has {rows}: {}{comma} {pace}", counts.join(", "));
     if let Some(table) = &progress.table {
         text += &format!(", {}", format_bytes(table.bytes));
@@ -191,10 +214,22 @@ pub(crate) fn estimate_million(ended: &JobSummary, written: &WrittenTable) -> Op
     }
     let row_bytes = written.bytes.saturating_sub(written.footer_bytes) as f64 / written.rows as f64;
     let place = if nodes.len() > 1 { format!(" on {} nodes", nodes.len()) } else { String::new() };
+    let time = format_roughly(MILLION / rate);
+    let size = format_bytes((MILLION * row_bytes) as u64);
+    if !ended.info.output.calls_endpoint() {
+        return Some(format!(
+            "a million such images would take about {time}{place}, and their rows about {size}"
+        ));
+    }
+    let scale = |tokens: u64| (MILLION * tokens as f64 / ended.stats.count as f64) as u64;
+    let mut usage = ended.usage;
+    usage.input_tokens = scale(usage.input_tokens);
+    usage.output_tokens = scale(usage.output_tokens);
+    // A trial keeps few of the server's slots busy, and waits for its slowest answer.
     Some(format!(
-        "a million such images would take about {}{place}, and their rows about {}",
-        format_roughly(MILLION / rate),
-        format_bytes((MILLION * row_bytes) as u64)
+        "a million such images would take about {}, and up to {time}{place}. Their rows would take \
+         about {size}",
+        format_usage(usage)
     ))
 }
 

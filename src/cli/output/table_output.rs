@@ -66,6 +66,11 @@ impl<'a> TablePath<'a> {
         Ok(TablePath { path, kind, format })
     }
 
+    /// Returns the path, if it names a regular file.
+    pub(crate) fn file(&self) -> Option<&'a Path> {
+        (self.kind == PathKind::File).then_some(Path::new(self.path))
+    }
+
     /// Checks the destination before the model is prepared. `schema` has the columns known so far.
     /// Fails only if [`TablePath::open`] would fail whatever further columns the model adds.
     ///

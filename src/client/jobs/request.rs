@@ -233,6 +233,12 @@ impl JobRequest {
         model: &PublishedModel,
         labels: Option<Vec<String>>,
     ) -> Result<PreparedJob, ClientError> {
+        let (spec, output) = self.into_spec(model);
+        PreparedJob::new(client, model, spec, &output, labels)
+    }
+
+    /// Returns the job's specification, and the options from which its output is yet to be derived.
+    pub(super) fn into_spec(self, model: &PublishedModel) -> (JobSpec, OutputRequest) {
         // The patterns have no `..`, so that a new option must find its place in the specification.
         let JobRequest {
             model: _,
@@ -268,7 +274,7 @@ impl JobRequest {
             limit,
             ..JobSpec::new(key, &dataset).with_columns(column, &keep)
         };
-        PreparedJob::new(client, model, spec, &output, labels)
+        (spec, output)
     }
 }
 

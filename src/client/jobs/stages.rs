@@ -15,6 +15,12 @@ pub fn describe_limit(summary: &JobSummary) -> Option<String> {
         return Some(phrase);
     }
     let times = &summary.stages.total;
+    if summary.info.output.calls_endpoint() {
+        return Some(match times.bottleneck()? {
+            Stage::Waiting => "limited by its server".into(),
+            stage => format!("limited by {}", stage.name()),
+        });
+    }
     let stage = match times.bottleneck()? {
         Stage::Waiting => "waiting for tasks",
         stage => stage.name(),
@@ -35,13 +41,18 @@ pub fn describe_fair_share(summary: &JobSummary) -> Option<String> {
 
 /// Returns the arithmetic of each node that has worked on a job.
 pub fn arithmetic_by_node(summary: &JobSummary) -> BTreeMap<&NodeId, Arithmetic> {
+    // Only the owner of a server knows its arithmetic.
+    if summary.info.output.calls_endpoint() {
+        return BTreeMap::new();
+    }
     let nodes = summary.stages.nodes.keys().chain(summary.choices.iter().map(|(node, _)| node));
     nodes.map(|node| (node, summary.choices.of(node))).collect()
 }
 
 /// Adds `precision`, `arithmetic`, `arithmetic_reasons`, `stages`, `limited_by`, `held_back_by` and
 /// `nodes` to the JSON object of a job. A job with the extra models of `--also` also gets `models`, with the
-/// seconds of inference for each column.
+/// seconds of inference for each column. A job with an endpoint gets `input_tokens`, `output_tokens`
+/// and `lost_calls`.
 pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     let JobSummary { info, stages, choices, .. } = summary;
     let output = &info.output;
@@ -55,6 +66,14 @@ pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     job["held_back_by"] = json!(summary.held_back_by);
     if summary.held_back_by.is_some() {
         job["limited_by"] = json!("fairness");
+    }
+    if output.calls_endpoint() {
+        if stages.total.bottleneck() == Some(Stage::Waiting) {
+            job["limited_by"] = json!("server");
+        }
+        job["input_tokens"] = json!(summary.usage.input_tokens);
+        job["output_tokens"] = json!(summary.usage.output_tokens);
+        job["lost_calls"] = json!(summary.usage.lost_calls);
     }
     if !output.also.is_empty() {
         // Each extra model fills one column. The first model comes first, and may fill several, so

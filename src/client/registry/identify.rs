@@ -59,9 +59,10 @@ pub(crate) fn describe_first(published: &PublishedModel, manifest: &Manifest) ->
         ModelOrigin::Checkpoint(path) if let Some(encoder) = encoder => {
             (RecordKind::Checkpoint, path.as_str(), &encoder.revision)
         }
-        ModelOrigin::Hub(name) | ModelOrigin::Checkpoint(name) | ModelOrigin::OnnxFile(name) => {
-            (RecordKind::Other, name.as_str(), &identity)
-        }
+        ModelOrigin::Hub(name)
+        | ModelOrigin::Checkpoint(name)
+        | ModelOrigin::OnnxFile(name)
+        | ModelOrigin::Endpoint(name) => (RecordKind::Other, name.as_str(), &identity),
         ModelOrigin::Composite(command) => {
             (RecordKind::Other, command.split(' ').next().unwrap_or(name), &identity)
         }

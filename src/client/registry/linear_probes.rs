@@ -187,6 +187,7 @@ fn reference(published: &PublishedModel) -> &str {
         }
         ModelOrigin::ModelDirectory
         | ModelOrigin::LinearProbe { .. }
+        | ModelOrigin::Endpoint(_)
         | ModelOrigin::Composite(_) => published.model.name.as_str(),
     }
 }

@@ -1,5 +1,5 @@
-//! The `infer` thread: runs each task as one [`Pass`] of the model over the task's images, and
-//! reports its result.
+//! The `infer` thread: runs each task as one [`Pass`] of the model over the task's images, or as one
+//! [`CallPass`] if the model is an endpoint, and reports its result.
 //!
 //! A node runs only one task at a time: this thread is sequential, and the state machine accepts no
 //! second task. Retries are left to the coordinator, which can choose another node.
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_predictor::{Pass, PassResult, PrecisionChecks, Quarantine, RowSize};
+use dlc_predictor::{Feed, Pass, PassResult, PrecisionChecks, Quarantine, RowSize};
 use dlc_protocol::Counter;
 use dlc_protocol::model::ModelKey;
 use dlc_protocol::model::precision::ArithmeticChoice;
@@ -21,6 +21,7 @@ use dlc_util::priority::Priority;
 use dlc_util::small_lru::SmallLru;
 use parking_lot::Mutex;
 
+use super::calls::{CallPass, CallResult};
 use super::load::ModelCache;
 use crate::shared::{Resumption, Shared};
 
@@ -41,24 +42,52 @@ struct JobFindings {
     choice: ArithmeticChoice,
 }
 
-/// A task for the `infer` thread. Its decoded images arrive through the queue `pass.feed`.
-pub(crate) struct InferenceTask {
-    pub(crate) id: AssignmentId,
-    pub(crate) job: JobId,
-    pub(crate) model: ModelKey,
+/// What a task does with its decoded images.
+pub(crate) enum Work {
+    Local(Box<LocalPass>),
+    Calls(CallPass),
+}
+
+impl Work {
+    /// Returns the queue through which the decoded images arrive.
+    pub(crate) fn feed(&self) -> &Arc<Feed> {
+        match self {
+            Work::Local(local) => &local.pass.feed,
+            Work::Calls(calls) => calls.feed(),
+        }
+    }
+}
+
+/// The work of a task whose model runs on this node.
+pub(crate) struct LocalPass {
     pub(crate) pass: Pass,
-    /// When this node received the task.
-    pub(crate) assigned_at: Time,
-    /// How long the task waited for files from other nodes. The `preprocess` thread sets this value
-    /// before it closes the queue of decoded images.
-    pub(crate) waited: Arc<OnceLock<Duration>>,
     /// The model, output settings and inputs that a later task must share to resume the tiles or
     /// crops that this task leaves unfinished. `None` without tiles or crops.
     pub(crate) resumption: Option<Resumption>,
 }
 
-impl InferenceTask {
-    fn run(&mut self, findings: &mut JobFindings, shared: &Shared) -> TaskResult {
+/// A task for the `infer` thread.
+pub(crate) struct InferenceTask {
+    pub(crate) id: AssignmentId,
+    pub(crate) job: JobId,
+    pub(crate) model: ModelKey,
+    pub(crate) work: Work,
+    /// When this node received the task.
+    pub(crate) assigned_at: Time,
+    /// How long the task waited for files from other nodes. The `preprocess` thread sets this value
+    /// before it closes the queue of decoded images.
+    pub(crate) waited: Arc<OnceLock<Duration>>,
+}
+
+impl LocalPass {
+    fn run(
+        mut self,
+        id: AssignmentId,
+        job: JobId,
+        assigned_at: Time,
+        findings: &mut JobFindings,
+        shared: &Shared,
+    ) -> TaskResult {
         self.pass.checks = findings.checks.clone();
         self.pass.time_slice = TIME_SLICE;
         self.pass.row_size = RowSize::Limited;
@@ -70,33 +99,28 @@ impl InferenceTask {
             });
         let finished = shared.clock.now();
         shared.inference.end_batch(finished);
-        let elapsed = finished.since(self.assigned_at);
-        shared.counters.increment(Counter::Tasks);
-        shared.counters.add(Counter::TaskUs, elapsed.as_micros() as u64);
 
         outcomes.sort_by_key(|(index, _)| *index);
-        let waited = self.waited.get().copied().unwrap_or_default();
-        let mut result = TaskResult::new(self.id, outcomes, waited);
-        result.duration = elapsed;
+        let mut result = TaskResult::new(id, outcomes, Duration::ZERO);
         result.runner_failure = runner_failure;
-        result.stages = times.stages(elapsed);
+        result.stages = times.stages(finished.since(assigned_at));
         result.choice = findings.checks.choice(&self.pass.model);
         let earlier = std::mem::replace(&mut findings.choice, result.choice.clone());
         for reason in
             result.choice.reasons.iter().filter(|reason| !earlier.reasons.contains(reason))
         {
-            log::info!("job {}: {reason}", self.job);
+            log::info!("job {job}: {reason}");
         }
         for (index, warning) in warnings {
             result.warnings.insert(index, warning.to_string());
         }
-        if let Some(resumption) = self.resumption.take() {
+        if let Some(resumption) = self.resumption {
             result.unfinished = unfinished.iter().map(|(index, _)| *index).collect();
             result.regions_left = unfinished
                 .iter()
                 .map(|(_, image)| image.regions_left() as u32)
                 .fold(0, u32::saturating_add);
-            shared.unfinished.keep(finished, self.job, resumption, unfinished);
+            shared.unfinished.keep(finished, job, resumption, unfinished);
         }
         result
     }
@@ -112,16 +136,36 @@ pub(crate) fn run(
     let jobs = SmallLru::<JobId, JobFindings, JOBS_MAX>::default();
     loop {
         shared.unfinished.drop_expired(shared.clock.now());
-        let mut task = match tasks.recv_timeout(EXPIRY_PERIOD) {
+        let task = match tasks.recv_timeout(EXPIRY_PERIOD) {
             Ok(task) => task,
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => break,
         };
-        let findings = jobs.get_or_insert_with(task.job, |_| JobFindings::default());
-        let result = task.run(&mut findings.lock(), shared);
+        let InferenceTask { id, job, model, work, assigned_at, waited } = task;
+        let mut result = match work {
+            Work::Local(pass) => {
+                let findings = jobs.get_or_insert_with(job, |_| JobFindings::default());
+                pass.run(id, job, assigned_at, &mut findings.lock(), shared)
+            }
+            Work::Calls(pass) => {
+                let CallResult { task, must_unload } = pass.run(id);
+                shared.counters.add(Counter::ImagesClassified, task.rows.len() as u64);
+                if must_unload {
+                    models.remove(&model);
+                    // This goes first, so that the node gets no further task. It fails only during
+                    // shutdown.
+                    let _ = results.send(NodeEvent::ModelsEvicted(vec![model.clone()]));
+                }
+                task
+            }
+        };
+        result.waited = waited.get().copied().unwrap_or_default();
+        result.duration = shared.clock.now().since(assigned_at);
+        shared.counters.increment(Counter::Tasks);
+        shared.counters.add(Counter::TaskUs, result.duration.as_micros() as u64);
         if result.runner_failure.is_some() {
             // The state machine decides when the model is loaded again.
-            models.remove(&task.model);
+            models.remove(&model);
         }
         if results.send(NodeEvent::TaskDone(result)).is_err() {
             break;

@@ -4,19 +4,22 @@
 //! use a stub, so they start no subprocesses for models.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::io::Read as _;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
+use dlc_endpoint::{Caller, Endpoints};
+use dlc_image::InputSpec;
 use dlc_model::backend::{BackendError, BackendLoader, WeightsError};
-use dlc_model::manifest::Manifest;
-use dlc_model::weights::WeightsCache;
+use dlc_model::manifest::{Architecture, Manifest};
+use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
+use dlc_predictor::decoder::DecodeSpec;
+use dlc_protocol::job::Decoding;
 use dlc_protocol::model::precision::Precision;
 use dlc_protocol::model::{ModelFiles, ModelKey};
-use dlc_protocol::scheduler::LoadFailure;
+use dlc_protocol::scheduler::{DeviceName, LoadFailure};
 use dlc_protocol::types::Time;
 use parking_lot::Mutex;
 
@@ -31,27 +34,59 @@ pub(crate) enum LoadCommand {
     Unload(ModelKey),
 }
 
+/// A model that is ready for tasks. Clones share it.
+#[derive(Clone)]
+pub(crate) enum ReadyModel {
+    /// The model runs in this node's runners.
+    Local(Arc<LoadedModel>),
+    /// The model runs in a server, which gets images that are prepared for `input`.
+    Endpoint { caller: Arc<Caller>, input: Arc<InputSpec> },
+}
+
+impl ReadyModel {
+    /// Returns how a job prepares its images.
+    pub(crate) fn decode_spec(&self, decoding: Decoding) -> DecodeSpec {
+        match self {
+            ReadyModel::Local(model) => model.decode_spec(decoding),
+            ReadyModel::Endpoint { input, .. } => DecodeSpec::of_input((**input).clone(), decoding),
+        }
+    }
+
+    fn device(&self) -> DeviceName {
+        match self {
+            ReadyModel::Local(model) => model.backend.placement().description.as_str().into(),
+            ReadyModel::Endpoint { caller, .. } => caller.device().into(),
+        }
+    }
+}
+
+impl From<LoadedModel> for ReadyModel {
+    fn from(model: LoadedModel) -> ReadyModel {
+        ReadyModel::Local(model.into())
+    }
+}
+
 /// The loaded models, with LRU eviction. Clones share the cache.
 #[derive(Clone, Default)]
 pub(crate) struct ModelCache(Arc<Mutex<BTreeMap<ModelKey, Entry>>>);
 
 struct Entry {
-    loaded: Arc<LoadedModel>,
+    loaded: ReadyModel,
     /// When a task last used the model.
     last_used: Time,
 }
 
 impl ModelCache {
     /// Looks up a model by name and digest, and marks it as used at `now`.
-    pub(crate) fn get(&self, key: &ModelKey, now: Time) -> Option<Arc<LoadedModel>> {
+    pub(crate) fn get(&self, key: &ModelKey, now: Time) -> Option<ReadyModel> {
         let mut models = self.0.lock();
         let entry = models.get_mut(key)?;
         entry.last_used = now;
         Some(entry.loaded.clone())
     }
 
-    pub(crate) fn insert(&self, key: ModelKey, now: Time, loaded: LoadedModel) {
-        let loaded = Arc::new(loaded);
+    pub(crate) fn insert(&self, key: ModelKey, now: Time, loaded: impl Into<ReadyModel>) {
+        let loaded = loaded.into();
         self.0.lock().insert(key, Entry { loaded, last_used: now });
     }
 
@@ -88,6 +123,7 @@ pub(crate) struct LoadThread {
     /// Whether the node serves a single command.
     pub(crate) is_temporary: bool,
     pub(crate) loader: Box<dyn BackendLoader>,
+    pub(crate) endpoints: Endpoints,
     pub(crate) models: ModelCache,
     pub(crate) results: Sender<NodeEvent>,
 }
@@ -122,42 +158,53 @@ impl LoadThread {
             let _ = self.results.send(NodeEvent::ModelsEvicted(unloaded));
         }
         let result = self.read_and_load(files).map(|loaded| {
-            let device = loaded.backend.placement().description.as_str().into();
+            let device = loaded.device();
             self.models.insert(model.clone(), self.clock.now(), loaded);
             device
-        });
-        let result = result.map_err(|failure| match failure {
-            // No operator will bring a replica back, so the command must fail instead of waiting.
-            LoadFailure::Unavailable(reason) if self.is_temporary => LoadFailure::Refused(reason),
-            failure => failure,
         });
         NodeEvent::ModelLoaded { model, result }
     }
 
-    fn read_and_load(&mut self, files: &ModelFiles) -> Result<LoadedModel, LoadFailure> {
-        let unavailable = |error: &dyn Display| LoadFailure::Unavailable(error.to_string());
+    fn read_and_load(&mut self, files: &ModelFiles) -> Result<ReadyModel, LoadFailure> {
+        let (manifest, weights) = self.read(files).map_err(|reason| self.unavailable(reason))?;
+        if manifest.architecture == Architecture::Endpoint {
+            let prompt = weights[0].map().map_err(|error| self.unavailable(error.to_string()))?;
+            let caller = self.endpoints.open(&files.key, &prompt)?.into();
+            return Ok(ReadyModel::Endpoint { caller, input: manifest.input.into() });
+        }
+        let loaded = LoadedModel::load(&mut *self.loader, manifest, &weights, files.key.precision);
+        loaded.map(ReadyModel::from).map_err(|error| {
+            let reason = format!("model {}: {error}", files.key.name);
+            // The model is not at fault if another process has killed its subprocess, or if the
+            // disk has failed.
+            match error {
+                BackendError::KilledInWarmUp
+                | BackendError::Weights(WeightsError::Unreadable(_)) => self.unavailable(reason),
+                _ => LoadFailure::Refused(reason),
+            }
+        })
+    }
+
+    /// Returns the manifest and all weights files, or says why they cannot be read.
+    fn read(&mut self, files: &ModelFiles) -> Result<(Manifest, Vec<WeightsFile>), String> {
         let mut open =
-            |file| self.reader.open(file, &self.downloads).map_err(|error| unavailable(&error));
+            |file| self.reader.open(file, &self.downloads).map_err(|error| error.to_string());
         let mut manifest = Vec::new();
         let read = open(&files.manifest)?.reader().read_to_end(&mut manifest);
-        read.map_err(|error| unavailable(&error))?;
+        read.map_err(|error| error.to_string())?;
         let weights = files.all_weights().map(open).collect::<Result<Vec<_>, _>>()?;
-        let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str())
-            .map_err(|error| unavailable(&error))?;
-        LoadedModel::load(&mut *self.loader, manifest, &weights, files.key.precision).map_err(
-            |error| {
-                let reason = format!("model {}: {error}", files.key.name);
-                // The model is not at fault if another process has killed its subprocess, or if the
-                // disk has failed.
-                match error {
-                    BackendError::KilledInWarmUp
-                    | BackendError::Weights(WeightsError::Unreadable(_)) => {
-                        LoadFailure::Unavailable(reason)
-                    }
-                    _ => LoadFailure::Refused(reason),
-                }
-            },
-        )
+        let manifest = Manifest::parse(&manifest, files.manifest.blob.name.as_str());
+        Ok((manifest.map_err(|error| error.to_string())?, weights))
+    }
+
+    /// Returns the failure of a load that may succeed once an operator has repaired something.
+    fn unavailable(&self, reason: String) -> LoadFailure {
+        // A temporary node has no operator, so its command must fail instead of waiting.
+        if self.is_temporary {
+            LoadFailure::Refused(reason)
+        } else {
+            LoadFailure::Unavailable(reason)
+        }
     }
 }
 

@@ -171,6 +171,8 @@ mod tests {
             holders: Default::default(),
             isolates_decoder: false,
             unfinished_jobs: Vec::new(),
+            canary: None,
+            is_closing: false,
         }
     }
 

@@ -25,13 +25,14 @@ use dlc_protocol::outcome::Outcome;
 use dlc_protocol::scheduler::task::{Task, TaskInput, TaskResult};
 use dlc_protocol::types::{Member, NodeId, Time};
 
+use super::calls::CallPass;
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
-use super::infer::InferenceTask;
+use super::infer::{InferenceTask, LocalPass, Work};
 use super::inputs::{
     Fetched, InputId, InputKey, LocatedInput, Preparation, batch_length, read_and_decode,
 };
 use super::label_sets::LabelSets;
-use super::load::ModelCache;
+use super::load::{ModelCache, ReadyModel};
 use super::prefetch::Prefetcher;
 use crate::shared::{Resumption, Shared};
 use crate::storage::reader::ReplicaReader;
@@ -194,24 +195,20 @@ impl PreprocessThread {
             let reason = format!("model {} is not loaded on this node", assignment.model.name);
             return self.postpone(&assignment, &reason);
         };
-        let labels = match self.label_sets.get(&mut self.reader, &assignment) {
-            Ok(labels) => labels,
-            Err(error) => return self.postpone(&assignment, &error.to_string()),
+        let work = match self.plan(&loaded, &mut assignment, stop) {
+            Ok(work) => work,
+            Err(reason) => return self.postpone(&assignment, &reason),
         };
-        let spec = RowSpec { output: assignment.output.clone(), labels };
-        let mut pass =
-            Pass::new(loaded.clone(), spec, assignment.inputs.len(), self.drained.0.clone());
-        pass.stop = stop;
+        let feed = work.feed().clone();
         let inference = InferenceTask {
             id: assignment.id,
             job: assignment.job,
             model: assignment.model.clone(),
-            pass,
+            work,
             assigned_at,
             waited: Arc::default(),
-            resumption: Resumption::of(&assignment),
         };
-        self.feed = Some(inference.pass.feed.clone());
+        self.feed = Some(feed.clone());
         let decoding = assignment.output.decoding();
         let mut task = OpenTask {
             preparation: Preparation { model: assignment.model.clone(), decoding },
@@ -221,7 +218,7 @@ impl PreprocessThread {
             first_read: None,
             waited: self.reader.waited_since(assigned_at),
             total_waited: inference.waited.clone(),
-            feed: inference.pass.feed.clone(),
+            feed,
         };
         for (index, image) in self.shared.unfinished.resume(&mut assignment) {
             task.feed.push(index, Ok(image));
@@ -237,6 +234,28 @@ impl PreprocessThread {
             self.task = Some(task);
         }
         self.prefetcher.enqueue(&mut assignment, assigned_at);
+    }
+
+    /// Returns what `infer` does with the images of `task`, or why the task cannot run now.
+    fn plan(
+        &mut self,
+        model: &ReadyModel,
+        task: &mut Task,
+        stop: StopSignal,
+    ) -> Result<Work, String> {
+        let drained = self.drained.0.clone();
+        let model = match model {
+            ReadyModel::Local(model) => model.clone(),
+            ReadyModel::Endpoint { caller, .. } => {
+                return Ok(Work::Calls(CallPass::new(caller.clone(), task, drained)));
+            }
+        };
+        let labels =
+            self.label_sets.get(&mut self.reader, task).map_err(|error| error.to_string())?;
+        let spec = RowSpec { output: task.output.clone(), labels };
+        let mut pass = Pass::new(model, spec, task.inputs.len(), drained);
+        pass.stop = stop;
+        Ok(Work::Local(LocalPass { pass, resumption: Resumption::of(task) }.into()))
     }
 
     /// Reports all inputs of a task as postponed, so that the coordinator assigns them again.

@@ -72,6 +72,8 @@ pub(crate) struct Figure {
     thumbnail: Thumbnail,
     overlay: Option<Overlay>,
     lines: Vec<Line>,
+    /// Whether the lines are an answer, which needs more room than labels.
+    is_answer: bool,
     /// The true label, if the best label is wrong.
     correction: Option<String>,
     neighbors: Vec<Figure>,
@@ -94,6 +96,7 @@ impl Figure {
             thumbnail: thumbnail_of(tile),
             overlay: None,
             lines: Vec::new(),
+            is_answer: matches!(tile.content, Content::Answer(_)),
             correction: tile.correction().map(String::from),
             neighbors: Vec::new(),
         };
@@ -112,7 +115,9 @@ impl Figure {
                 figure.overlay = Some(Overlay::new(drawn, size, palette));
                 figure.lines = count_verdicts(drawn);
             }
-            Content::Map { lines, .. } | Content::Values(lines) => figure.lines = lines.clone(),
+            Content::Map { lines, .. } | Content::Values(lines) | Content::Answer(lines) => {
+                figure.lines = lines.clone();
+            }
         }
         for neighbor in &tile.neighbors {
             figure.neighbors.push(Figure::new(neighbor, thumbnail_of, size, palette));

@@ -141,7 +141,7 @@ fn sample_size(output: &OutputSpec) -> usize {
         OutputKind::Detection if output.has_embedding || output.tiling.is_some() => TILES,
         // Each box also has a mask, keypoints or corners.
         OutputKind::Detection if output.box_field.is_some() => 100,
-        OutputKind::Raw => TILES,
+        OutputKind::Raw | OutputKind::Answer => TILES,
         // The neighbors of the rows that are shown come from this sample.
         OutputKind::Embedding => 2_000,
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => TILES,

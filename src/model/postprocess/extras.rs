@@ -21,7 +21,7 @@ const NAME_LENGTH_MAX: usize = 64;
 /// The lowest position in a row for a value of `--also` or `--metadata`. Readers look for a label,
 /// an embedding or a map at the earlier positions, whatever the task is. The last of those,
 /// `DEPTH_MAX`, holds the maximum of a depth map.
-const FIRST_POSITION_MIN: usize = super::maps::DEPTH_MAX + 1;
+pub(super) const FIRST_POSITION_MIN: usize = super::maps::DEPTH_MAX + 1;
 const NANOSECONDS_PER_SECOND: i128 = 1_000_000_000;
 
 /// Why a table cannot have the columns that `--also` or `--metadata` would add.

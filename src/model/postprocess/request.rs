@@ -363,7 +363,7 @@ fn resolve_single(
             // Limit `--top`, because a CSV file has columns for each rank, even for unused ranks.
             spec.top = top.map(|top| top.get().min(classes.max(USUAL_TOP)));
         }
-        OutputKind::Embedding => {}
+        OutputKind::Embedding | OutputKind::Answer => {}
         OutputKind::Detection => {
             spec.threshold = threshold.or(Some(DEFAULT_THRESHOLD));
             spec.box_field = choose_box_field(request, manifest)?;
@@ -485,6 +485,7 @@ fn is_suitable(spec: &OutputSpec, selected: &[&Output], manifest: &Manifest) -> 
             })
         }
         OutputKind::Raw => true,
+        OutputKind::Answer => false,
     }
 }
 

@@ -179,6 +179,10 @@ impl Coordinator {
 
     /// Fails if a job is stuck because every live node has rejected its model.
     fn check_model_loadable(&self, ctx: &Context, job: &Job) -> Result<(), Refusal> {
+        // The scheduler fails such a job itself, once it has all answers.
+        if job.spec.output.calls_endpoint() {
+            return Ok(());
+        }
         let status = job.status(self.scheduler.has_started(job.id));
         // A job over shards has no inputs until a node with the model has read one.
         let has_work = job.row_count < job.total || job.is_listing() && job.needs_model();
@@ -249,6 +253,7 @@ impl Coordinator {
             stages: job.stages.clone(),
             member_count: ctx.view.members.len(),
             choices: job.choices.clone(),
+            usage: job.usage,
             has_unstored_rows: self.scheduler.has_unstored_rows(job),
             omissions: Omissions::default(),
             location: None,

@@ -93,7 +93,7 @@ impl Sample {
             OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
                 self.add_map(rows, kind)?
             }
-            OutputKind::Raw => self.add_raw_outputs(rows, reference)?,
+            OutputKind::Raw | OutputKind::Answer => self.add_raw_outputs(rows, reference)?,
         }
         if embedding::is_included(reference.output()) {
             let [actual, expected] = decode(rows, embedding::of_row)?;

@@ -9,6 +9,7 @@ use crate::metrics::task_times::TaskTimes;
 use crate::model::precision::{ArithmeticChoices, Precision};
 use crate::parts::{PartsProgress, PartsSpec, RunSummary};
 use crate::results::FileLocation;
+use crate::scheduler::calls::Usage;
 use crate::source::omissions::{Omissions, Tally};
 use crate::types::{Digest, JobId, ModelName, NodeId, WallTime};
 
@@ -147,6 +148,8 @@ pub struct JobSummary {
     pub member_count: usize,
     /// The arithmetic of each node.
     pub choices: ArithmeticChoices,
+    /// What the job's calls to an endpoint have used so far.
+    pub usage: Usage,
     /// Whether the failure of a single node could lose some of the job's rows: they are being
     /// computed, are held, or wait to be moved into the table.
     pub has_unstored_rows: bool,

@@ -7,6 +7,7 @@ use crate::model::ModelKey;
 use crate::model::precision::ArithmeticChoice;
 use crate::outcome::Outcome;
 use crate::scheduler::AssignmentId;
+use crate::scheduler::calls::CallReport;
 use crate::scheduler::failure::Failure;
 use crate::scheduler::leases::InputRef;
 use crate::sdfs::LocatedBlob;
@@ -44,6 +45,11 @@ pub struct Task {
     pub isolates_decoder: bool,
     /// The jobs whose [unfinished](TaskResult::unfinished) inputs the node must keep.
     pub unfinished_jobs: Vec<JobId>,
+    /// The index of the input that only tests the source, if the task has such an input. The node
+    /// must not pay for a call for it.
+    pub canary: Option<u32>,
+    /// See [`Assignment::is_closing`](crate::scheduler::Assignment::is_closing).
+    pub is_closing: bool,
 }
 
 /// One input of a task.
@@ -92,8 +98,8 @@ pub struct TaskResult {
     /// runner has broken, or if the task took too long or too much memory. Such an input stays
     /// leased for another attempt.
     pub rows: Vec<(u32, Outcome)>,
-    /// The inputs with more tiles or boxes than fit into one task. The worker continues where it
-    /// has stopped if they are in its next task of this job.
+    /// The inputs with more tiles or boxes than fit into one task, or that await the answer of an
+    /// endpoint. The worker continues where it has stopped if they are in its next task of this job.
     pub unfinished: Vec<u32>,
     /// How many tiles or boxes the unfinished inputs have left.
     pub regions_left: u32,
@@ -109,6 +115,8 @@ pub struct TaskResult {
     pub runner_failure: Option<Failure>,
     /// The arithmetic that the node has chosen for the job.
     pub choice: ArithmeticChoice,
+    /// The state of the job's calls, if its model is an endpoint.
+    pub calls: CallReport,
 }
 
 impl TaskResult {
@@ -125,6 +133,7 @@ impl TaskResult {
             warnings: BTreeMap::new(),
             runner_failure: None,
             choice: ArithmeticChoice::default(),
+            calls: CallReport::default(),
         }
     }
 

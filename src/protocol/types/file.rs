@@ -16,7 +16,7 @@ pub const REPLICAS: usize = 4;
 /// the file's digest, and one of [`MODEL_EXTENSIONS`].
 const MODELS_PREFIX: &str = "models/";
 const MODEL_NAME_DIGITS: usize = 16;
-const MODEL_EXTENSIONS: [&str; 4] = ["toml", "onnx", "safetensors", "list"];
+const MODEL_EXTENSIONS: [&str; 5] = ["toml", "onnx", "safetensors", "list", "prompt"];
 /// A temporary dataset is named by this prefix and 16 hexadecimal digits.
 const TEMPORARY_PREFIX: &str = "dlc-temporary-";
 

@@ -40,6 +40,8 @@ _JOB_ERRORS = {"FAILED": JobFailedError, "CANCELLED": JobCancelledError}
 _STOP_SECONDS = 60
 # The notice with which every reader of a table counts the results of vanished inputs.
 _VANISHED = re.compile(r"The table has ([\d,]+) results? whose inputs? ha(?:s|ve) vanished\.")
+# The notice that names the file with the answers of a job that has ended early.
+_SAVED = re.compile(r"saved [\d,]+ rows? in ")
 
 
 def run(
@@ -108,7 +110,9 @@ def _relay_messages(
             elif vanished := _VANISHED.search(message["notice"]):
                 on_vanished(int(vanished[1].replace(",", "")))
             else:
-                display.show_notice(message["notice"])
+                display.show_notice(
+                    message["notice"], is_vital=bool(_SAVED.match(message["notice"]))
+                )
     finally:
         display.close_bar()
     return failure
@@ -128,7 +132,12 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
     try:
         process.send_signal(signal.SIGINT)
         with suppress(subprocess.TimeoutExpired):
-            process.communicate(timeout=_STOP_SECONDS)
+            _, messages = process.communicate(timeout=_STOP_SECONDS)
+            # The user must learn where the paid answers of an endpoint are.
+            for line in (messages or b"").splitlines():
+                notice = parse_message(line).get("notice", "")
+                if _SAVED.match(notice):
+                    print(f"dlc: {notice}", file=sys.stderr)
     finally:
         process.kill()
         process.wait()
@@ -168,8 +177,8 @@ class _Display:
         self._bar.total = reading["total"]
         self._bar.update(reading["done"] - self._bar.n)
 
-    def show_notice(self, text: str) -> None:
-        if self._is_quiet:
+    def show_notice(self, text: str, is_vital: bool) -> None:
+        if self._is_quiet and not is_vital:
             return
         if self._bar is None:
             print(text, file=sys.stderr)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 from typing import Any, Literal, Mapping, Sequence, TypedDict
@@ -72,6 +73,22 @@ class Options(RowOptions, total=False):
     # Also print the model's settings and the bottleneck.
     verbose: bool
 
+    # Ask an OpenAI-compatible server about each image: its URL, or on a cluster its name. The model
+    # is then the name that the server knows, and the key comes from `$DLC_ENDPOINT_KEY`.
+    endpoint: str
+    prompt: str
+    system: str
+    # What an answer must look like: a Pydantic class, a JSON Schema, or the path of such a schema.
+    # Its fields become columns. Without it, the column is `text`.
+    schema: type | Mapping[str, Any] | str | os.PathLike[str]
+    max_tokens: int
+    # Each image is shrunk until no side has more pixels.
+    max_side: int
+    # Further fields of each request, such as `{"temperature": 0}`.
+    request: Mapping[str, Any]
+    # Without a cluster: the maximum number of requests in flight.
+    endpoint_requests: int
+
 
 def check_names(options: Mapping[str, Any], kind: type) -> None:
     """Raises `TypeError` for an option that `kind` (`Options` or `RowOptions`) does not have."""
@@ -108,6 +125,10 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
             arguments.append(f"{flag}={model_argument(value)}")
         elif name == "labels":
             arguments.append(f"--labels={_labels_argument(value, scratch)}")
+        elif name == "schema":
+            arguments.append(f"--schema={_schema_argument(value, scratch)}")
+        elif name == "request" and not isinstance(value, str):
+            arguments.append(f"--request={json.dumps(dict(value))}")
         elif name in ("output", "keep", "share", "allow_change"):
             arguments += [f"{flag}={item}" for item in as_list(value)]
         else:
@@ -136,6 +157,19 @@ def _also_arguments(models: Any) -> list[str]:
             raise InvalidInputError(f"`also` cannot name a column {column!r}: use a plain word")
         arguments.append(f"--also={column}={model_argument(model)}")
     return arguments
+
+
+def _schema_argument(schema: Any, scratch: Path) -> str:
+    """Returns the value of `--schema`, which is always a file."""
+    if isinstance(schema, (str, os.PathLike)):
+        return str(os.path.expanduser(schema))
+    if hasattr(schema, "model_json_schema"):
+        schema = schema.model_json_schema()
+    if not isinstance(schema, Mapping):
+        raise TypeError("`schema` takes a Pydantic class, a JSON Schema as a dictionary, or a path")
+    file = scratch / "schema.json"
+    file.write_text(json.dumps(dict(schema), ensure_ascii=False), encoding="utf-8")
+    return str(file)
 
 
 def _labels_argument(labels: Any, scratch: Path) -> str:

@@ -159,7 +159,8 @@ impl ActiveJobs {
     /// Returns the nodes that can run some job with work, and are neither late nor in a load wait.
     /// Other nodes favor no job, and counting them would leave no job competing.
     fn working_nodes<'a>(&self, nodes: &'a Nodes) -> Vec<(&'a NodeId, &'a WorkerRecord)> {
-        let with_work = Vec::from_iter(self.running().filter(|active| active.has_work()));
+        let sharing = self.running().filter(|active| !active.calls_endpoint());
+        let with_work = Vec::from_iter(sharing.filter(|active| active.has_work()));
         let mut working = Vec::new();
         for (name, node) in nodes.iter() {
             let is_available = !node.is_late() && !node.is_in_load_wait();

@@ -5,7 +5,8 @@
 //! An image with hundreds of tiles takes longer than a task may. It stays in its lease as
 //! *unfinished*, and the node gets no other input of that job meanwhile. Equal query rates would
 //! then starve the other jobs, so the job shares the node by time: after each of its tasks, the
-//! other jobs get the node for as long as that task has taken.
+//! other jobs get the node for as long as that task has taken. A job that
+//! [calls an endpoint](super::job::ActiveJob::are_calls_due) shares the node by time too.
 
 use dlc_protocol::scheduler::held::HoldOrder;
 use dlc_protocol::scheduler::input_set::InputSet;
@@ -81,25 +82,23 @@ impl Dispatch<'_> {
         Some(NextTask { node, job, inputs })
     }
 
-    /// Returns a task in which a free node resumes its unfinished images, if such a task is due.
-    fn next_continuation(&self) -> Option<NextTask> {
-        for (name, node) in self.nodes.free() {
-            let waiting = self.jobs.running().filter(|active| {
-                active.leases().has_unfinished(name)
-                    && !active.is_throttled()
-                    && active.admits(name, node)
-            });
-            // Several such jobs take turns.
-            let Some(active) = waiting.min_by_key(|active| active.speeds().last_assigned(name))
-            else {
-                continue;
-            };
-            if node.may_continue(self.now) || self.choose_job(name, node).is_none() {
-                let inputs = active.leases().of(name)?.unfinished().clone();
-                return Some(NextTask { node: name.clone(), job: active.id(), inputs });
-            }
-        }
-        None
+    /// Returns a task in which a free node resumes its unfinished inputs, if such a task is due.
+    fn next_continuation(&mut self) -> Option<NextTask> {
+        let (node, job) = self
+            .nodes
+            .free()
+            .find_map(|(name, node)| Some((name.clone(), self.choose_continuation(name, node)?)))?;
+        let (active, ctx) = self.open(job);
+        let inputs = active.take_continuation(&ctx, &node);
+        Some(NextTask { node, job, inputs })
+    }
+
+    fn choose_continuation(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
+        let due = self.jobs.running().filter(|job| job.is_continuation_due(self.now, name, node));
+        // Several such jobs take turns.
+        let active = due.min_by_key(|active| active.speeds().last_assigned(name))?;
+        let has_turn = node.may_continue(self.now) || self.choose_job(name, node).is_none();
+        has_turn.then(|| active.id())
     }
 
     /// Returns a task of the job that is furthest behind, and charges the job for it.
@@ -160,6 +159,7 @@ impl Dispatch<'_> {
             hold: if job.logs_rows() { None } else { Some(hold) },
             upcoming,
             isolates_decoder,
+            is_closing: job.paused || ctx.nodes[node].is_draining(),
         };
         let idle = active.speeds().classify_idle(ctx.nodes[node].idle_time(now, job.id));
         let task = AssignedTask::new(now, &assignment, idle);

@@ -14,7 +14,9 @@ use crate::state::Jobs;
 pub(crate) fn release_nodes(state: &Jobs, jobs: &ActiveJobs, nodes: &Nodes, outbox: &mut Outbox) {
     let draining = Vec::from_iter(nodes.iter().filter(|(_, node)| node.is_draining()));
     for (name, node) in &draining {
-        let is_needed = state.unfinished().any(|job| jobs[job.id].output().needs(job, name, node));
+        let is_needed = state.unfinished().any(|job| {
+            jobs[job.id].output().needs(job, name, node) || jobs[job.id].has_calls_on(name)
+        });
         if is_needed || node.has_unlogged_rows() {
             return;
         }

@@ -134,8 +134,12 @@ impl Scheduler {
         let job = state.job(task.job()).expect("an active job is in the log");
         let finished = active.handle_result(now, job, &self.nodes, node, &task, &report);
         let record = self.nodes.record_mut(node);
-        if !report.unfinished.is_empty() {
-            record.yield_after(now, &task);
+        if active.calls_endpoint() {
+            // The calls also take some of the node's cores between the tasks. So the other jobs
+            // need more than half of the time to keep half of their rate.
+            record.yield_until(now + 2 * task.age(now));
+        } else if !report.unfinished.is_empty() {
+            record.yield_until(now + task.age(now));
         }
         let logged = finished.rows.iter().map(|(input, _)| *input);
         let Some(last) = logged.chain(finished.held.inputs.indexes()).next_back() else { return };

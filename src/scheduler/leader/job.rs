@@ -5,17 +5,19 @@
 //! | this one | the job follows the log, and loses nodes |
 //! | [`eligibility`] | it says which nodes can run it |
 //! | [`tasks`] | it gets a task on a node |
+//! | [`calls`] | it gets such a task differently if its model is an endpoint |
 //! | [`results`] | that task ends |
 //! | [`reconciling`] | it does everything else that is due |
 //! | [`problem`] | it tells the user why it waits |
 
+mod calls;
 mod eligibility;
 mod problem;
 mod reconciling;
 mod results;
 mod tasks;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_protocol::client::Refusal;
 use dlc_protocol::job::Decoding;
@@ -25,6 +27,7 @@ use dlc_protocol::scheduler::leases::LeaseReport;
 use dlc_protocol::scheduler::splits::ReadReply;
 use dlc_protocol::types::{JobId, NodeId, Term, Time};
 
+use self::calls::NodeCalls;
 pub(crate) use self::tasks::{PREFETCH_INPUTS_MAX, automatic_batch};
 use super::discovery::{Discovery, Sender};
 use super::failing_runners::RunnerWatchdog;
@@ -73,6 +76,7 @@ struct Settings {
     batch: Option<u32>,
     /// Whether the job cuts its images into tiles. One such image may keep a whole node busy.
     is_tiled: bool,
+    calls_endpoint: bool,
 }
 
 /// The volatile state of an unfinished job.
@@ -91,6 +95,7 @@ pub(crate) struct ActiveJob {
     source: SourceHealth,
     suspects: Suspects,
     runners: RunnerWatchdog,
+    calls: BTreeMap<NodeId, NodeCalls>,
     /// The nodes that have failed to load the model. They retry forever, so no input waits for
     /// them without a limit.
     failed_loaders: BTreeSet<NodeId>,
@@ -106,6 +111,7 @@ impl ActiveJob {
             decoding: spec.output.decoding(),
             batch: spec.batch_size,
             is_tiled: spec.output.tiling.is_some(),
+            calls_endpoint: spec.output.calls_endpoint(),
         };
         ActiveJob {
             settings,
@@ -120,6 +126,7 @@ impl ActiveJob {
             source: SourceHealth::default(),
             suspects: Suspects::default(),
             runners: RunnerWatchdog::default(),
+            calls: BTreeMap::new(),
             failed_loaders: BTreeSet::new(),
         }
     }
@@ -252,6 +259,7 @@ impl ActiveJob {
         self.leases.remove_node(node);
         self.source.remove_node(node);
         self.failed_loaders.remove(node);
+        self.calls.remove(node);
     }
 
     pub(crate) fn handle_lease_report(&mut self, node: &NodeId, report: LeaseReport) {

@@ -47,7 +47,7 @@ pub(crate) struct Lease {
     ready: InputSet,
     /// The inputs of the node's current task.
     running: InputSet,
-    /// The images of which the node has computed only some tiles or boxes.
+    /// The images of which the node has computed only some tiles or boxes, or that await an answer.
     unfinished: InputSet,
     /// The inputs whose URLs the node has not begun to download, and which it offers to other
     /// nodes.
@@ -315,8 +315,14 @@ impl Leases {
     }
 
     /// Revokes the inputs that wait on `node`, once that node has been unable to run them for the
-    /// time `patience`. `None` means that the node is able.
-    pub(crate) fn expire(&mut self, ctx: &mut Context, node: &NodeId, patience: Option<Duration>) {
+    /// time `patience`. `None` means that the node is able. The `kept` inputs stay in any case.
+    pub(crate) fn expire(
+        &mut self,
+        ctx: &mut Context,
+        node: &NodeId,
+        patience: Option<Duration>,
+        kept: &InputSet,
+    ) {
         let Some(lease) = self.by_node.get_mut(node) else { return };
         let Some(patience) = patience.filter(|_| lease.inputs.count() > lease.running.count())
         else {
@@ -327,7 +333,7 @@ impl Leases {
         if !patience.is_zero() && ctx.now < expires_at {
             return ctx.outbox.wake_at(expires_at);
         }
-        let waiting = lease.inputs.without(&lease.running);
+        let waiting = lease.inputs.without(&lease.running).without(kept);
         self.revoke(node, &waiting);
     }
 

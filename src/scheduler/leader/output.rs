@@ -79,8 +79,12 @@ impl Output {
 
     /// Returns whether the log is so far behind that the job must get no task (backpressure).
     pub(crate) fn is_backlogged(&self, leases: &Leases) -> bool {
-        let unlogged = leases.finished().count().saturating_sub(self.settled.count());
-        unlogged * self.row_bytes() >= UNLOGGED_BYTES_MAX
+        self.unlogged_rows(leases) * self.row_bytes() >= UNLOGGED_BYTES_MAX
+    }
+
+    /// Returns the number of rows from tasks that are accepted, and on their way into the log.
+    pub(crate) fn unlogged_rows(&self, leases: &Leases) -> usize {
+        leases.finished().count().saturating_sub(self.settled.count())
     }
 
     /// Returns the nodes that get no task until they have written their rows (backpressure).
@@ -111,7 +115,7 @@ impl Output {
     pub(crate) fn plan(&mut self, ctx: &mut Context, pages: &Pages, leases: &Leases) {
         self.plan_own_file(ctx, pages, leases);
         self.supervisor.plan(ctx);
-        self.part_orders.plan(ctx);
+        self.part_orders.plan(ctx, leases);
     }
 
     fn plan_own_file(&mut self, ctx: &mut Context, pages: &Pages, leases: &Leases) {

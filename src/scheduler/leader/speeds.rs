@@ -49,15 +49,15 @@ impl Speeds {
         self.nodes.entry(node.clone()).or_default().last_assigned = task.dispatched();
     }
 
-    /// Records what `task` shows about the speed of `node`.
+    /// Records what `task` shows about the speed of `node`, which has spent the time `elapsed` on it.
     pub(crate) fn record_result(
         &mut self,
         now: Time,
         node: &NodeId,
         task: &AssignedTask,
         report: &TaskReport,
+        elapsed: Duration,
     ) {
-        let elapsed = task.age(now);
         // Failed inputs count as queries, except for URLs and unreadable files. Those may fail at
         // once, and would make the model look fast.
         let failures = report.failures.iter().filter(|(input, outcome)| {
@@ -66,7 +66,7 @@ impl Speeds {
         let queries =
             (report.computed.count() + failures.count() + usize::from(task.has_canary())) as u32;
         let begun = queries + report.unfinished.count() as u32;
-        self.slowest_query = self.slowest_query.max(elapsed.checked_div(begun));
+        self.slowest_query = self.slowest_query.max(task.age(now).checked_div(begun));
         if !report.unfinished.is_empty() {
             self.last_unfinished = Some(now);
         }

@@ -90,6 +90,7 @@ impl Scheduler {
         let is_computing = self.jobs.get_running(job.id).is_some_and(|active| {
             !active.leases().finished().is_empty()
                 || self.nodes.records().any(|node| node.timely_task(job.id).is_some())
+                || self.nodes.iter().any(|(name, _)| active.has_calls_on(name))
         });
         let awaits_writer = job.writing.is_some() && !job.parts.is_empty();
         is_computing || !job.held.is_empty() || awaits_writer

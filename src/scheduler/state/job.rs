@@ -16,6 +16,7 @@ use dlc_protocol::model::precision::ArithmeticChoices;
 use dlc_protocol::model::{FileRef, Model};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::LoggedPart;
+use dlc_protocol::scheduler::calls::Usage;
 use dlc_protocol::scheduler::held::{PartFormat, TableFormat};
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::{Canary, FinishedTask};
@@ -113,6 +114,9 @@ pub struct Job {
     /// Where the rows went, once they are [freed](dlc_protocol::scheduler::JobCommand::FreeRows).
     #[serde(deserialize_with = "since::<5, _, _>")]
     pub rows_moved_to: Option<String>,
+    /// What the job's calls to an endpoint have used so far.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub usage: Usage,
 }
 
 impl Job {
@@ -357,6 +361,7 @@ impl Job {
             stages: JobStages::default(),
             choices: ArithmeticChoices::default(),
             rows_moved_to: None,
+            usage: Usage::default(),
             largest_task: 0,
             throughput: SlidingWindowRate::default(),
         }

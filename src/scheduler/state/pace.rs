@@ -40,6 +40,10 @@ impl Job {
     /// Returns the seconds that a node spends on this job while a job of weight 1 gets one query, if
     /// all its queries have taken this `time`.
     fn weighted_cost(&self, time: Duration) -> Option<f64> {
+        // A job that calls an endpoint takes no part in fair sharing.
+        if self.spec.output.calls_endpoint() {
+            return None;
+        }
         let seconds = time.as_secs_f64();
         let weight = f64::from(self.spec.weight);
         (self.row_count > 0 && seconds > 0.0).then(|| weight * seconds / self.row_count as f64)

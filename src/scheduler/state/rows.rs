@@ -30,6 +30,7 @@ impl Job {
         }
         let added = self.log_rows(&task.rows) + self.hold_rows(task, uptime);
         self.row_count += added;
+        self.usage.add(task.usage.unwrap_or_default());
         task.canaries.iter().for_each(|canary| self.canaries.push_front(canary.clone()));
         self.canaries.truncate(CANARIES_MAX);
         if added > 0 {

@@ -21,6 +21,7 @@ use crate::state::{Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX
 fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
     FinishedTask {
         choice: None,
+        usage: None,
         job: JobId(job),
         node: node("n0"),
         elapsed: elapsed.as_nanos() as u64,

@@ -340,6 +340,7 @@ impl Machine {
                     self.reads.push((request, now + self.settings.read_time));
                 }
                 WorkerOutput::Download(_) => unreachable!("no dataset has URLs"),
+                WorkerOutput::DropCalls(..) => unreachable!("no job calls an endpoint"),
             }
         }
         messages

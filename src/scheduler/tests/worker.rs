@@ -52,6 +52,7 @@ fn assignment(term: u64, token: u64) -> Assignment {
         hold: None,
         upcoming: Vec::new(),
         isolates_decoder: false,
+        is_closing: false,
     }
 }
 

@@ -9,7 +9,6 @@ use crate::worker::shard_reader::ShardReader;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlc_protocol::scheduler::TaskReport;
 use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
 use dlc_protocol::scheduler::input_set::InputSet;
 use dlc_protocol::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeaseVersion, LeasedRead};
@@ -62,7 +61,7 @@ pub(super) struct OwnLease {
     tried: InputSet,
     /// The inputs that no task has taken yet, and that the driver was told to decode ahead.
     prefetched: InputSet,
-    /// The images of which the node has computed only some tiles or boxes.
+    /// The images of which the node has computed only some tiles or boxes, or that await an answer.
     unfinished: InputSet,
     /// The state of the lease's downloads. `None` until the lease gets its first URL.
     downloads: Option<Box<Downloads>>,
@@ -74,8 +73,12 @@ impl OwnLease {
         self.downloads.is_some()
     }
 
-    pub(super) fn has_unfinished(&self) -> bool {
-        !self.unfinished.is_empty()
+    pub(super) fn owned(&self) -> &InputSet {
+        &self.owned
+    }
+
+    pub(super) fn unfinished(&self) -> &InputSet {
+        &self.unfinished
     }
 
     /// Applies the leader's `update`. If the update leases ranges of shards that this node has
@@ -187,9 +190,10 @@ impl OwnLease {
         freed
     }
 
-    /// Marks the `assigned` inputs that are ready as tried, and returns them in order.
+    /// Marks the `assigned` inputs that are ready or unfinished as tried, and returns them in order.
     pub(super) fn begin_task(&mut self, assigned: &InputSet) -> Vec<LeasedInput> {
-        let inputs = self.ready.common(assigned);
+        let mut inputs = self.ready.common(assigned);
+        inputs.add(&self.unfinished.common(assigned));
         self.tried.add(&inputs);
         self.prefetched.subtract(&inputs);
         inputs.indexes().map(|index| self.inputs[&index].clone()).collect()
@@ -197,9 +201,9 @@ impl OwnLease {
 
     /// Drops the computed inputs of a task. A failed input stays until the leader has decided about
     /// it, so that a retry on this node need not read it again.
-    pub(super) fn end_task(&mut self, report: &TaskReport) {
-        self.remove(&report.computed);
-        self.unfinished = self.owned.common(&report.unfinished);
+    pub(super) fn end_task(&mut self, computed: &InputSet, unfinished: &InputSet) {
+        self.remove(computed);
+        self.unfinished = self.owned.common(unfinished);
         self.unreported = self.unreported.max(Unreported::ReadyInputs);
     }
 

@@ -288,7 +288,11 @@ impl LoadedModels {
             }
             Err(cause) => cause,
         };
-        log::warn!("{}", cause.describe(&key.name));
+        // A server that is away is asked every few seconds, perhaps for hours.
+        let is_news = previous.as_ref().is_none_or(|previous| previous.cause != cause);
+        if is_news && !matches!(cause, LoadFailure::NoEndpoint(_)) {
+            log::warn!("{}", cause.describe(&key.name));
+        }
         // The model has run on this node before, so it is the device that has not recovered.
         if let Some(restarts) = self.restarts.get_mut(&key)
             && let LoadFailure::Refused(reason) = &cause
@@ -299,6 +303,8 @@ impl LoadedModels {
         // A rejected model will probably be rejected again, whereas a replica may soon be back.
         let backoff = match (&cause, previous) {
             (LoadFailure::Refused(_), Some(previous)) => RETRY_DELAY_MAX.min(2 * previous.backoff),
+            // A node gets its endpoints when it starts.
+            (LoadFailure::NoEndpoint(_), _) => RETRY_DELAY_MAX,
             _ => RETRY_DELAY,
         };
         let retry_at = now + backoff;

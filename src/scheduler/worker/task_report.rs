@@ -37,10 +37,19 @@ pub(super) struct AcceptedTask {
     /// How many readable inputs the report should name. A retry reads such an input again, to tell
     /// a broken input from an outage of the dataset's storage.
     canaries_wanted: usize,
+    pub(super) calls_endpoint: bool,
+    /// The inputs whose answers the task only collects, without reading them.
+    awaited: InputSet,
 }
 
 impl AcceptedTask {
-    pub(super) fn new(assignment: &Assignment, inputs: Vec<LeasedInput>) -> AcceptedTask {
+    /// Records a task with these `inputs`. Earlier tasks have left some of them `unfinished`.
+    pub(super) fn new(
+        assignment: &Assignment,
+        inputs: Vec<LeasedInput>,
+        unfinished: &InputSet,
+    ) -> AcceptedTask {
+        let calls_endpoint = assignment.output.calls_endpoint();
         AcceptedTask {
             assigned: RunningTask {
                 id: assignment.id,
@@ -51,7 +60,14 @@ impl AcceptedTask {
             inputs: inputs.into_iter().map(|leased| (leased.input.head.index, leased)).collect(),
             holds_rows: assignment.hold.is_some(),
             canaries_wanted: assignment.canaries_wanted.into(),
+            calls_endpoint,
+            awaited: if calls_endpoint { unfinished.clone() } else { InputSet::default() },
         }
+    }
+
+    /// Returns the assigned inputs that the node has had.
+    pub(super) fn inputs(&self) -> InputSet {
+        self.inputs.keys().copied().collect()
     }
 
     /// Returns the report on `result`, and moves the rows into `store` if the node must hold them.
@@ -83,6 +99,7 @@ impl AcceptedTask {
             stages: result.stages,
             warnings: self.warnings(result.warnings),
             choice: result.choice,
+            calls: result.calls,
         };
         for (index, outcome) in result.rows {
             if !self.holds_rows {
@@ -100,6 +117,9 @@ impl AcceptedTask {
         let finished = result.rows.iter().map(|(index, outcome)| (index, Some(outcome)));
         for (index, outcome) in finished.chain(result.unfinished.iter().map(|index| (index, None)))
         {
+            if self.awaited.contains(index) {
+                continue;
+            }
             // Only the canary is not among the inputs.
             let leased = self.inputs.get(index);
             // One URL says nothing about whether this node can read the job's other inputs.

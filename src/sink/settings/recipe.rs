@@ -8,6 +8,7 @@ use dlc_protocol::job::{BoxField, ExtraColumn, JobSpec, OutputSpec, SelectedOutp
 use dlc_protocol::model::precision::Precision;
 use dlc_protocol::model::{HubCommit, ModelIdentity, ModelKey, OutputKind};
 use dlc_protocol::parts::PartsSpec;
+use dlc_protocol::source::kept::KeptType;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -42,6 +43,9 @@ pub(crate) struct Recipe {
     /// The extra field that some detectors give each box: a mask, keypoints or corners.
     #[serde(skip_serializing_if = "Option::is_none")]
     box_field: Option<BoxField>,
+    /// The columns of the answers of an endpoint.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    answer: Vec<(String, KeptType)>,
 }
 
 impl Recipe {
@@ -97,6 +101,7 @@ impl Recipe {
             also_commits: also_commits.clone(),
             extra_columns: output.also.clone(),
             box_field: output.box_field,
+            answer: output.answer.clone(),
             options: options.map(|(name, value)| (name.into(), value)).collect(),
             embedding_length: *embedding_length,
             raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
@@ -106,6 +111,13 @@ impl Recipe {
     /// Describes a difference from `wanted` that changes which columns are read or written, if
     /// there is any. The text follows the words "computed with" in an error message.
     pub(crate) fn describe_other_columns(&self, wanted: &Recipe) -> Option<String> {
+        if self.answer != wanted.answer {
+            return Some(match (self.answer.is_empty(), wanted.answer.is_empty()) {
+                (true, _) => "no --endpoint".into(),
+                (_, true) => "an --endpoint".into(),
+                _ => "a --schema that gives other columns".into(),
+            });
+        }
         // Only the first difference is reported. "task" comes first, because a change of the task
         // explains why other options differ.
         let mut names =
@@ -211,8 +223,9 @@ fn options_of(output: &OutputSpec) -> Vec<(&'static str, Value)> {
         has_metadata,
         // The embeddings of the labels differ between CPUs, so `PartsSpec::labels` stands for them.
         parameters: _,
-        // The model decides this field, so the recipe has it outside the options.
+        // The model decides these fields, so the recipe has them outside the options.
         box_field: _,
+        answer: _,
     } = output;
     let (tile, overlap) = tiling.map(|Tiling { size, overlap }| (size, overlap)).unzip();
     vec![

@@ -36,6 +36,7 @@ impl Typing {
         let data_type = match kind {
             ColumnType::Optional(kind) => return self.result_field(name, kind).with_nullable(true),
             ColumnType::Text => DataType::Utf8,
+            ColumnType::Boolean => DataType::Boolean,
             ColumnType::Integer => DataType::Int64,
             ColumnType::Float => DataType::Float32,
             ColumnType::Double => DataType::Float64,

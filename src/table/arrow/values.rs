@@ -100,6 +100,7 @@ pub(crate) fn result_value(kind: &ColumnType, array: &dyn Array, row: usize) -> 
             kept_value(bytes, row).filter(|value| matches!(value, Value::Bytes(_)))
         }
         (ColumnType::Text, DataType::Utf8View)
+        | (ColumnType::Boolean, DataType::Boolean)
         | (ColumnType::Integer, DataType::Int64)
         | (ColumnType::Double, DataType::Float64)
         | (ColumnType::Timestamp, DataType::Timestamp(..)) => kept_value(array, row),

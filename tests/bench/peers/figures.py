@@ -10,16 +10,20 @@ from pathlib import Path
 FILE = Path(__file__).resolve().parents[1] / "figures.json"
 # By the last component of an id.
 UNITS = {
+    "busy": "%",
     "fairness": "",
     "images": "images",
     "memory": "MB",
     "milliseconds": "ms",
+    "missing": "answers",
     "noise": "%",
     "rate": "images/s",
     "ratio": "",
+    "repeated": "calls",
     "rounds": "rounds",
     "rows": "%",
     "seconds": "s",
+    "wrong": "answers",
 }
 
 

@@ -15,6 +15,7 @@ import engines
 import figures
 import hosts
 import one_machine
+import prompts
 import scenarios
 import urls
 import workloads
@@ -62,6 +63,16 @@ def compare_urls(name):
     return take_turns(f"peers.{name}", urls.SYSTEMS, URL_ROUNDS, measure)
 
 
+def compare_prompts(name):
+    hosts.ip("link", "set", "lo", "up")
+    samples = {}
+    for situation in prompts.SITUATIONS:
+        measure = functools.partial(prompts.measure, situation=situation)
+        prefix = f"peers.{name}.{situation}"
+        samples |= take_turns(prefix, prompts.SYSTEMS, SCENARIO_ROUNDS, measure)
+    return samples
+
+
 def compare_in_engines(name):
     workload = workloads.prepare(name.removeprefix("engines-"), SIZE)
     samples = {}
@@ -91,6 +102,7 @@ def main():
         "free-shards": compare_shards,
         "first-row": compare_first_row,
         "urls": compare_urls,
+        "prompts": compare_prompts,
         "engines-free": compare_in_engines,
         "engines-small": compare_in_engines,
         "one-call": measure_call,

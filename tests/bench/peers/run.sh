@@ -25,5 +25,5 @@ fi
 install_wheel "$venv"
 need_java
 tests/bench/resnet18.sh
-export PYTHONPATH=$PWD/tests/bench/peers/programs
+export PYTHONPATH=$PWD/tests/bench/peers/programs:$PWD/tests/python
 exec "${isolate[@]}" "$venv/bin/python" -B -u tests/bench/peers/main.py "$@"

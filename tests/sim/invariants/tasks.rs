@@ -12,7 +12,10 @@ impl Sim {
     /// tasks, plus two for each fault so far.
     pub fn check_task(&mut self, id: HostId, assignment: &Task) {
         for input in &assignment.inputs {
-            if self.is_resumed(id, assignment.job, input.index) {
+            // Of a job with an endpoint, the module `endpoints` counts the paid calls instead.
+            if self.is_resumed(id, assignment.job, input.index)
+                || assignment.output.calls_endpoint()
+            {
                 continue;
             }
             let input_of_job = (assignment.job, input.index);

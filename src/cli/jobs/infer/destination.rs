@@ -19,8 +19,8 @@ use dlc_util::links::{self, LinkError};
 use dlc_util::terminal::{counted, notice};
 use dlc_util::{parent, progress};
 
-use super::UsageError;
 use super::submission::Submission;
+use super::{UsageError, answers};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::jobs::wait;
 use crate::output::accuracy::add_accuracy;
@@ -116,6 +116,7 @@ pub(super) fn wait_for_parts(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let job = submission.job();
+    let calls_endpoint = submission.calls_endpoint();
     let started = Instant::now();
     let followed = submission.check_interrupt().map_err(CommandError::from);
     let mut load = LoadTimer::default();
@@ -127,7 +128,11 @@ pub(super) fn wait_for_parts(
         (Err(error), NodeKind::Lasting) => return Err(submission.leave(client, error, out)),
         (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Temporary) => {
             drop(submission);
-            notice("writing the rows so far; press Ctrl-C again to discard them");
+            if calls_endpoint {
+                answers::await_calls(client, job);
+            } else {
+                notice("writing the rows so far; press Ctrl-C again to discard them");
+            }
             cancel(client, job);
             return Err(DestinationError::JobSuspended { out: out.into() }.into());
         }

@@ -34,6 +34,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 /// A job that was just submitted. Dropping it removes the client's marker.
 pub(super) struct Submission {
     job: JobId,
+    calls_endpoint: bool,
     view: ClientView,
     /// Keeps Ctrl-C from ending the process while nothing else would remove the marker.
     interruptible: Option<Interruptible>,
@@ -48,6 +49,7 @@ impl Submission {
     ) -> Result<Submission, ClientError> {
         let mut view = ClientView::default();
         let mut interruptible = None;
+        let calls_endpoint = prepared.spec.output.calls_endpoint();
         // The marker is written after all uploads, so that it exists as briefly as possible.
         let job = prepared.submit_with(client, |client, mut spec| {
             interruptible = Some(Interruptible::begin());
@@ -60,11 +62,15 @@ impl Submission {
             }
             jobs::submit(client, spec)
         })?;
-        Ok(Submission { job, view, interruptible })
+        Ok(Submission { job, calls_endpoint, view, interruptible })
     }
 
     pub(super) fn job(&self) -> JobId {
         self.job
+    }
+
+    pub(super) fn calls_endpoint(&self) -> bool {
+        self.calls_endpoint
     }
 
     /// Fails if the user has pressed Ctrl-C since the submission. The caller must handle any later

@@ -46,7 +46,7 @@ function nodeTable({ nodes, model, arithmetic }, devices) {
     const loaded = devices.find((entry) => entry.node === node.name && entry.model === model);
     const device = loaded?.device.replace(/^the /, "") ?? (node.gpu ? "GPU" : "CPU");
     const counts = [node.images, node.rate ?? 0].map(formatNumber);
-    const hardware = `${device}, ${arithmetic[node.name]}`;
+    const hardware = [device, arithmetic[node.name]].filter(Boolean).join(", ");
     return [node.name, hardware, ...counts, formatPercent(node.busy ?? 0)];
   };
   const sorted = nodes.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));

@@ -19,6 +19,8 @@ const MASK_CLASSIFIERS: [&str; 2] =
 struct UnsupportedFamilies {
     /// The values of `model_type`, without the suffixes of versions and variants.
     types: &'static [&'static str],
+    /// The ends of the names of model classes, which also cover families that `types` lacks.
+    classes: &'static [&'static str],
     reason: &'static str,
     alternative: &'static str,
 }
@@ -26,12 +28,14 @@ struct UnsupportedFamilies {
 const UNSUPPORTED_FAMILIES: [UnsupportedFamilies; 3] = [
     UnsupportedFamilies {
         types: &["sam", "edgetam", "seggpt", "clipseg"],
+        classes: &[],
         reason: "needs a prompt with each image, such as a point or a box",
         alternative: "a model for semantic segmentation, such as \
                       nvidia/segformer-b0-finetuned-ade-512-512",
     },
     UnsupportedFamilies {
         types: &["owlvit", "owlv2", "grounding-dino", "mm-grounding-dino", "omdet-turbo"],
+        classes: &[],
         reason: "needs a text that names the objects to find",
         alternative: "a detector with fixed classes, such as facebook/detr-resnet-50",
     },
@@ -50,9 +54,11 @@ const UNSUPPORTED_FAMILIES: [UnsupportedFamilies; 3] = [
             "vilt",
             "vision-encoder-decoder",
         ],
+        classes: &["ForConditionalGeneration", "ForCausalLM", "ChatModel"],
         reason: "generates text, or needs a text with each image",
         alternative: "a CLIP or SigLIP model, such as google/siglip-base-patch16-224, for \
-                      embeddings or with --labels",
+                      embeddings or with --labels. Or run this model in an OpenAI-compatible \
+                      server, such as vLLM, and add `--endpoint URL --prompt TEXT`",
     },
 ];
 
@@ -196,8 +202,11 @@ pub(super) fn check_family(directory: &ModelDirectory) -> Result<(), ExportError
     // Whoever needs the other settings reports an invalid file.
     let config = read_json(directory, CONFIG_FILES[0]).unwrap_or_default();
     let model_type = config["model_type"].as_str().unwrap_or_default();
-    for UnsupportedFamilies { types, reason, alternative } in UNSUPPORTED_FAMILIES {
-        if types.iter().any(|family| is_in_family(model_type, family)) {
+    let class = config["architectures"][0].as_str().unwrap_or_default();
+    for UnsupportedFamilies { types, classes, reason, alternative } in UNSUPPORTED_FAMILIES {
+        if types.iter().any(|family| is_in_family(model_type, family))
+            || classes.iter().any(|end| class.ends_with(end))
+        {
             let model_type = model_type.into();
             return Err(ExportError::UnsupportedFamily { model_type, reason, alternative });
         }

@@ -97,19 +97,21 @@ impl ActiveJob {
             || self.grants().has_work_for_any_node()
     }
 
-    /// Returns whether `node` could start a task with new inputs, or with retries.
+    /// Returns whether the job competes with other jobs for the next task of `node`.
     pub(crate) fn has_work_for(&self, node: &NodeId) -> bool {
-        match self.leases.of(node) {
-            // The node has memory for the unfinished images of only one task.
-            Some(lease) if !lease.unfinished().is_empty() => false,
-            Some(lease) if !lease.ready().is_empty() => true,
-            _ => self.grants().has_work_for_any_node(),
-        }
+        // The node has memory for the unfinished images of only one task.
+        !self.calls_endpoint() && !self.leases.has_unfinished(node) && self.has_inputs_for(node)
+    }
+
+    /// Returns whether `node` could get new inputs, or retries.
+    pub(super) fn has_inputs_for(&self, node: &NodeId) -> bool {
+        self.leases.of(node).is_some_and(|lease| !lease.ready().is_empty())
+            || self.grants().has_work_for_any_node()
     }
 
     /// Returns on how many of the `working` nodes the job could start a task with new inputs.
     pub(crate) fn standing_on(&self, working: &[(&NodeId, &WorkerRecord)]) -> Standing {
-        if !self.has_work() {
+        if !self.has_work() || self.calls_endpoint() {
             return Standing::Idle;
         }
         let is_open_to_all = self.grants().has_work_for_any_node();

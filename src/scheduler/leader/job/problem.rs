@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::source::listing::Access;
 use dlc_protocol::types::{NodeId, Time};
 
@@ -20,8 +21,8 @@ const STALL_TIME: Duration = Duration::from_secs(20);
 const LONG_TASK: Duration = Duration::from_secs(10);
 
 impl ActiveJob {
-    /// Says why the job waits, or returns `None` if there is nothing to report. Failing runners and
-    /// an unusable dataset or destination are reported at once, and other causes only after
+    /// Says why the job waits, or returns `None` if there is nothing to report. Failing runners, a
+    /// missing server, and an unusable dataset or destination are reported at once, and other causes only after
     /// [`STALL_TIME`] without progress. `uptime` is the cluster's uptime at `now`.
     pub(crate) fn explain_wait(
         &self,
@@ -34,6 +35,7 @@ impl ActiveJob {
             .output
             .explain_writer_fault(job, nodes)
             .or_else(|| self.explain_outage(job, nodes))
+            .or_else(|| self.explain_servers(nodes).filter(|_| !job.is_done_computing()))
             .or_else(|| self.runners.explain(self.find_failing_runners(nodes)));
         if fault.is_some() || job.paused || job.idle_time(uptime) < STALL_TIME {
             return fault;
@@ -48,6 +50,7 @@ impl ActiveJob {
             .or_else(|| explain_slow_writer(job, nodes, self.discovery.awaits_lookup()))
             .or_else(|| self.explain_model(job, nodes))
             .or_else(|| self.explain_tasks(now, nodes))
+            .or_else(|| self.explain_calls(nodes))
             .or_else(|| self.explain_downloads())
             .or_else(|| self.discovery.explain(job, nodes, &self.source))
             .unwrap_or_else(|| {
@@ -90,8 +93,10 @@ impl ActiveJob {
 
     /// Describes what slows a node down on this job, as a phrase that follows the node's name.
     pub(crate) fn diagnose(&self, name: &NodeId, node: &WorkerRecord) -> Option<String> {
-        if let Some(failure) = node.load_failure(self.model()) {
-            return Some(failure.describe(&self.model().name));
+        match node.load_failure(self.model()) {
+            Some(LoadFailure::NoEndpoint(_)) => return None,
+            Some(failure) => return Some(failure.describe(&self.model().name)),
+            None => {}
         }
         if let Some(reason) = self.source.explain_node(self.id(), name, node) {
             return Some(reason);
@@ -106,6 +111,7 @@ impl ActiveJob {
         let (node, status) =
             nodes.statuses().find(|(_, status)| status.overdue_models.contains(model))?;
         let cause = match status.failed_models.get(model) {
+            Some(LoadFailure::NoEndpoint(_)) => return None,
             Some(failure) => failure.describe(&model.name),
             None => format!("is still loading model `{}`", model.name),
         };
@@ -115,7 +121,8 @@ impl ActiveJob {
     /// Says how many tiles or boxes are left, if tasks keep working on unfinished images.
     fn describe_regions(&self, now: Time, nodes: &Nodes) -> Option<String> {
         let has_unfinished = self.leases.iter().any(|(_, lease)| !lease.unfinished().is_empty());
-        if !has_unfinished || now.since(self.speeds.last_unfinished()?) >= STALL_TIME {
+        let has_regions = has_unfinished && !self.calls_endpoint();
+        if !has_regions || now.since(self.speeds.last_unfinished()?) >= STALL_TIME {
             return None;
         }
         let left: u64 = nodes.iter().map(|(name, _)| self.speeds.regions_left(name)).sum();

@@ -40,6 +40,9 @@ impl ActiveJob {
             Some(end) => ctx.outbox.wake_at(end),
             None => self.plan_leases(ctx, behind),
         }
+        if self.calls_endpoint() {
+            self.plan_calls(ctx);
+        }
         let cause = self.find_failing_runners(ctx.nodes);
         self.runners.plan(ctx, cause);
     }
@@ -86,7 +89,11 @@ impl ActiveJob {
         for (name, node) in ctx.nodes.iter() {
             let is_unable = has_able_node && !self.admits(name, node);
             let patience = is_unable.then(|| self.patience(name, node));
-            self.leases.expire(ctx, name, patience);
+            let mut kept = InputSet::default();
+            if let Some(lease) = self.leases.of(name).filter(|_| self.can_collect_on(node)) {
+                kept = lease.unfinished().clone();
+            }
+            self.leases.expire(ctx, name, patience, &kept);
         }
     }
 
@@ -121,6 +128,7 @@ impl ActiveJob {
                     speeds: &self.speeds,
                     locatable: &self.discovery.locatable(),
                     being_stolen: &self.discovery.being_stolen(),
+                    calls_endpoint: self.calls_endpoint(),
                 };
                 inputs = stealing.choose(ctx, thief);
                 // The slower nodes would search the same leases in vain.
@@ -140,7 +148,8 @@ impl ActiveJob {
 
     /// Returns whether the node could begin with stolen inputs as soon as it has read them.
     fn may_steal(&self, name: &NodeId, node: &WorkerRecord) -> bool {
-        if !self.admits(name, node) {
+        let is_full = self.calls_endpoint() && self.room_on(name, node) == 0;
+        if is_full || !self.admits(name, node) {
             return false;
         }
         if !self.discovery.kind().is_read_ahead() {

@@ -44,7 +44,11 @@ impl ActiveJob {
         if !report.computed.is_empty() || !report.unfinished.is_empty() {
             self.source.handle_progress(node);
         }
-        self.speeds.record_result(now, node, task, report);
+        let mut elapsed = task.age(now);
+        if self.calls_endpoint() {
+            elapsed = self.record_calls(now, task, report, &mut finished);
+        }
+        self.speeds.record_result(now, node, task, report, elapsed);
         let is_fetching = job.is_listing() || self.discovery.kind() == InputKind::Urls;
         let awaits_source = is_fetching && !self.is_throttled();
         self.speeds.set_awaits_source(awaits_source);
@@ -184,6 +188,7 @@ fn finished_task(
         canaries: Vec::new(),
         held: HeldByTask { bytes: report.held_bytes, ..HeldByTask::default() },
         choice: job.choices.unrecorded(node, &report.choice),
+        usage: None,
     }
 }
 

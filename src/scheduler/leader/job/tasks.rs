@@ -109,6 +109,33 @@ impl ActiveJob {
         inputs
     }
 
+    /// Returns whether the node should get a task outside fair sharing: one that resumes its
+    /// unfinished images, or one that calls an endpoint.
+    pub(crate) fn is_continuation_due(
+        &self,
+        now: Time,
+        name: &NodeId,
+        node: &WorkerRecord,
+    ) -> bool {
+        if self.calls_endpoint() {
+            return self.are_calls_due(now, name, node);
+        }
+        self.leases.has_unfinished(name) && !self.is_throttled() && self.admits(name, node)
+    }
+
+    /// Returns the inputs of a task for which [`ActiveJob::is_continuation_due`] holds.
+    pub(crate) fn take_continuation(&mut self, ctx: &Context, node: &NodeId) -> InputSet {
+        let mut inputs = InputSet::default();
+        if self.calls_endpoint() {
+            inputs = self.take_new_calls(ctx, node);
+        }
+        if let Some(lease) = self.leases.of(node) {
+            inputs.add(lease.unfinished());
+        }
+        assert!(!inputs.is_empty(), "job {} continues, but has no input for {node}", self.id());
+        inputs
+    }
+
     pub(crate) fn is_source_probe_due(
         &self,
         now: Time,
@@ -192,6 +219,10 @@ impl ActiveJob {
     pub(crate) fn time_limit(&self, task: &AssignedTask) -> Duration {
         let limit = self.speeds.time_limit(task);
         // Earlier images say nothing about how long it takes to read and decode 400 megapixels.
-        if self.is_tiled() { limit.max(DEADLINE_UNMEASURED) } else { limit }
+        // And the tasks that only collect answers say nothing about the tasks that read.
+        if self.is_tiled() || self.calls_endpoint() {
+            return limit.max(DEADLINE_UNMEASURED);
+        }
+        limit
     }
 }

@@ -37,6 +37,7 @@ pub(crate) struct Stealing<'a> {
     pub(crate) locatable: &'a InputSet,
     /// The inputs that earlier thieves are already reading.
     pub(crate) being_stolen: &'a InputSet,
+    pub(crate) calls_endpoint: bool,
 }
 
 impl Stealing<'_> {
@@ -83,8 +84,9 @@ impl Stealing<'_> {
 
     /// Returns the running inputs of `lease` that a second node may compute.
     fn duplicable(&self, lease: &Lease) -> InputSet {
-        // The second node would request a URL again, or start over with the tiles of an image.
-        if self.kind == InputKind::Urls || !lease.unfinished.is_empty() {
+        // The second node would request a URL again, pay for a call again, or start over with the
+        // tiles of an image.
+        if self.kind == InputKind::Urls || self.calls_endpoint || !lease.unfinished.is_empty() {
             return InputSet::default();
         }
         // An input that has failed would probably fail on both nodes.

@@ -180,9 +180,9 @@ impl WorkerRecord {
         (last == job).then(|| now.since(since))
     }
 
-    /// Gives other jobs the node for as long as `task` has taken, which has left images unfinished.
-    pub(crate) fn yield_after(&mut self, now: Time, task: &AssignedTask) {
-        self.continue_at = now + task.age(now);
+    /// Gives the node to the jobs without unfinished inputs until `time`, if they have work for it.
+    pub(crate) fn yield_until(&mut self, time: Time) {
+        self.continue_at = time;
     }
 
     pub(crate) fn may_continue(&self, now: Time) -> bool {

@@ -15,6 +15,7 @@ use dlc_protocol::types::{BlobId, NodeId, Time};
 use super::writers::staging_area;
 use crate::Retransmitter;
 use crate::leader::context::Context;
+use crate::leader::leases::Leases;
 use crate::leader::nodes::{Nodes, WorkerRecord};
 use crate::leader::outbox::{PartRequest, SchedulerOutput};
 use crate::state::{HeldRows, Job};
@@ -23,6 +24,12 @@ use crate::state::{HeldRows, Job};
 /// bounds, the interval is half of the job's age at the start of the interval.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// The same bounds for a job that calls an endpoint, whose rows cost money.
+const PAID_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const PAID_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// When a job is paused or a node drains, the node writes the answers so far this often, because it
+/// may be stopped before the last answer arrives.
+const LAST_ANSWERS_INTERVAL: Duration = Duration::from_secs(3);
 /// A worker whose held rows would fill this many parts gets no task of their job (backpressure). It
 /// writes one part while it collects the next.
 const HELD_PARTS_MAX: u64 = 2;
@@ -61,6 +68,7 @@ struct WorkerOrders {
     /// Why the worker's last part was not stored.
     problem: Option<String>,
     last_part: Option<BlobId>,
+    last_ordered: Time,
 }
 
 impl PartOrders {
@@ -95,9 +103,14 @@ impl PartOrders {
     }
 
     /// Orders the parts that are due, and drops the rows of the workers that are gone.
-    pub(super) fn plan(&mut self, ctx: &mut Context) {
+    pub(super) fn plan(&mut self, ctx: &mut Context, leases: &Leases) {
         for (node, held) in &ctx.job.held {
-            self.workers.entry(node.clone()).or_default().plan(ctx, node, held);
+            let orders = self.workers.entry(node.clone()).or_default();
+            // Otherwise each of the last answers would become a part of its own.
+            let has_calls = ctx.job.spec.output.calls_endpoint() && leases.has_unfinished(node);
+            if !has_calls || orders.last_ordered + LAST_ANSWERS_INTERVAL <= ctx.now {
+                orders.plan(ctx, node, held);
+            }
         }
         self.blocked.clear();
         for (node, orders) in &self.workers {
@@ -156,6 +169,7 @@ impl WorkerOrders {
             staging: staging_area(job, nodes, node).filter(|_| self.stage_from <= now),
         };
         self.next.await_driver();
+        self.last_ordered = now;
         self.is_staging = request.staging.is_some();
         ctx.outbox.push(SchedulerOutput::WritePart(request));
     }
@@ -169,7 +183,12 @@ impl WorkerOrders {
         {
             return end;
         }
-        let interval = (ctx.job.age(held.since) / 2).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        let half_age = ctx.job.age(held.since) / 2;
+        let interval = if ctx.job.spec.output.calls_endpoint() {
+            half_age.clamp(PAID_INTERVAL_MIN, PAID_INTERVAL_MAX)
+        } else {
+            half_age.clamp(INTERVAL_MIN, INTERVAL_MAX)
+        };
         let end = ctx.now + (held.since + interval).saturating_sub(ctx.state.uptime);
         self.interval = Some((held.since, end));
         end

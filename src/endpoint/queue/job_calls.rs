@@ -1,0 +1,375 @@
+//! The calls of one job, and who is to blame when one of them fails.
+//!
+//! A failed call is a *suspect* until the server has answered for the test image, with the same
+//! prompt. While the server gives no answer at all, it gets only that image.
+//!
+//! | the test image | the suspect |
+//! |---|---|
+//! | is rejected too | The server refuses the job, for example because of the key or the quota. |
+//! | passes at once | It was rejected or has timed out: it gets an error. After any other failure it is sent again, and gets an error if that keeps happening. |
+//! | passes after an outage | It is sent again. After two outages it runs alone, and gets an error if there is a third. |
+//!
+//! The coordinator has each input with an error tried once more, so all of this happens twice
+//! before there is an error row.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dlc_model::postprocess::answer;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::scheduler::LoadFailure;
+use dlc_protocol::scheduler::calls::Usage;
+use dlc_protocol::scheduler::input_set::InputSet;
+
+use super::{Attempt, Collected, FinishedCall, Ticket};
+use crate::image::Image;
+use crate::prompt::Request;
+use crate::reply::{Answer, BadAnswer, Failure, FailureKind, Reply};
+
+/// How often a call may fail on a server that passes the test image. Some servers fail at random.
+const FAILURES_MAX: u32 = 5;
+/// A call that was in flight at the start of this many outages may be their cause.
+const OUTAGES_MAX: u32 = 2;
+/// If this many answers do not fit the schema before any answer does, the server may ignore it.
+const MISFITS_MAX: u32 = 8;
+/// The interval between the tests of a server that gives no answer.
+const TEST_INTERVAL: Duration = Duration::from_millis(500);
+/// The tests end if no task and no load has concerned the job for this long, as after its end.
+const TESTING_TIME_MAX: Duration = Duration::from_secs(12);
+/// How long a server may give no answer before the node gives up its calls, so that other nodes can
+/// take them. A short restart thus costs no more than its own time.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// The same for a server that has never answered. Its URL may be wrong, which the user must learn.
+const FIRST_PATIENCE: Duration = Duration::from_secs(1);
+
+enum State {
+    Waiting,
+    /// The attempt with this number is in flight.
+    Sent(u64),
+    Suspect {
+        failure: Failure,
+        since: Instant,
+        /// Whether the test image has failed since.
+        has_seen_outage: bool,
+    },
+    Finished {
+        outcome: Outcome,
+        latency: Duration,
+    },
+}
+
+struct Call {
+    image: Image,
+    /// The call's place in the order of all calls to the server.
+    position: u64,
+    state: State,
+    failures: u32,
+    outages: u32,
+}
+
+impl Call {
+    /// Decides about a suspect, now that the server has passed a test that was `sent` at that time.
+    fn judge(&mut self, sent: Instant) {
+        let State::Suspect { failure, since, has_seen_outage } = &self.state else { return };
+        if sent < *since {
+            return;
+        }
+        let is_at_fault = if *has_seen_outage {
+            self.outages += 1;
+            self.outages > OUTAGES_MAX
+        } else {
+            self.failures += 1;
+            let would_recur = matches!(failure.kind, FailureKind::Rejected | FailureKind::TimedOut);
+            would_recur || self.failures >= FAILURES_MAX
+        };
+        if !is_at_fault {
+            self.state = State::Waiting;
+            return;
+        }
+        let reason = format!("the server works, but for this image it {}", failure.reason);
+        self.state = State::Finished { outcome: Outcome::Error(reason), latency: Duration::ZERO };
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Test {
+    Needless,
+    Due(Instant),
+    Sent,
+}
+
+/// The time since the server's last answer, if a call has failed in it.
+struct Trouble {
+    since: Instant,
+    /// The [reason](Failure::reason) of the latest failure.
+    reason: String,
+}
+
+pub(super) struct JobCalls {
+    request: Arc<Request>,
+    calls: BTreeMap<u32, Call>,
+    test: Test,
+    trouble: Option<Trouble>,
+    /// Why the server refuses the whole job, as the predicate of a sentence about the server.
+    refusal: Option<String>,
+    has_answered: bool,
+    /// The number of answers that have not fitted the schema. `None` once it is known that the
+    /// server can follow the schema.
+    misfits: Option<u32>,
+    /// What the calls have used since the last task.
+    usage: Usage,
+    touched: Instant,
+}
+
+/// The interface for tasks.
+impl JobCalls {
+    pub(super) fn new(request: Arc<Request>, now: Instant) -> JobCalls {
+        JobCalls {
+            request,
+            calls: BTreeMap::new(),
+            test: Test::Needless,
+            trouble: None,
+            refusal: None,
+            has_answered: false,
+            misfits: Some(0),
+            usage: Usage::default(),
+            touched: now,
+        }
+    }
+
+    pub(super) fn touch(&mut self, now: Instant) {
+        self.touched = now;
+    }
+
+    pub(super) fn touched(&self) -> Instant {
+        self.touched
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.calls.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    pub(super) fn contains(&self, input: u32) -> bool {
+        self.calls.contains_key(&input)
+    }
+
+    pub(super) fn waiting_bytes(&self) -> usize {
+        let waiting = self.calls.values().filter(|call| matches!(call.state, State::Waiting));
+        waiting.map(|call| call.image.encoded.len()).sum()
+    }
+
+    pub(super) fn add(&mut self, input: u32, position: u64, image: Image) {
+        let call = Call { image, position, state: State::Waiting, failures: 0, outages: 0 };
+        self.calls.entry(input).or_insert(call);
+    }
+
+    pub(super) fn remove(&mut self, inputs: &InputSet) {
+        self.calls.retain(|input, _| !inputs.contains(input));
+    }
+
+    /// Says whether the node may take inputs again. `server` names the server for the user.
+    pub(super) fn reopen(&mut self, server: &str, is_paused: bool) -> Result<(), LoadFailure> {
+        if let Some(reason) = &self.refusal {
+            return Err(LoadFailure::Refused(format!("{server} {reason}")));
+        }
+        // A server that is only busy gets no test image, which would use up its rate limit.
+        if let Some(Trouble { reason, .. }) = &self.trouble
+            && (is_paused || self.test != Test::Needless)
+        {
+            return Err(LoadFailure::Unavailable(format!(
+                "{server} {reason}. The job goes on when that server answers"
+            )));
+        }
+        self.trouble = None;
+        Ok(())
+    }
+
+    pub(super) fn collect(&mut self, now: Instant, inputs: &[u32], is_closing: bool) -> Collected {
+        let mut collected = Collected { must_unload: self.must_unload(now), ..Default::default() };
+        if is_closing || collected.must_unload {
+            self.calls
+                .retain(|_, call| matches!(call.state, State::Sent(_) | State::Finished { .. }));
+        }
+        let mut total_latency = Duration::ZERO;
+        for input in inputs {
+            match self.calls.remove(input) {
+                Some(Call { state: State::Finished { outcome, latency }, image, .. }) => {
+                    total_latency += latency;
+                    let warning = image.warning;
+                    collected.finished.push(FinishedCall { input: *input, outcome, warning });
+                }
+                Some(call) => {
+                    self.calls.insert(*input, call);
+                    collected.unfinished.push(*input);
+                }
+                None => {}
+            }
+        }
+        collected.report.usage = std::mem::take(&mut self.usage);
+        collected.report.latency = total_latency / collected.finished.len().max(1) as u32;
+        collected
+    }
+
+    fn must_unload(&self, now: Instant) -> bool {
+        // A call in flight may be paid already, however long it takes.
+        if self.calls.values().any(|call| matches!(call.state, State::Sent(_))) {
+            return false;
+        }
+        let patience = if self.has_answered { PATIENCE } else { FIRST_PATIENCE };
+        // The test image may take as long as any answer, and its result may well be a refusal.
+        let is_away = self.trouble.as_ref().is_some_and(|trouble| trouble.since + patience <= now);
+        self.refusal.is_some() || is_away && !self.awaits_first_test()
+    }
+
+    /// Returns whether the server has promptly failed a call, and now works on the first test since.
+    fn awaits_first_test(&self) -> bool {
+        let is_fresh = |call: &Call| {
+            matches!(&call.state, State::Suspect { failure, has_seen_outage: false, .. }
+                if failure.kind != FailureKind::TimedOut)
+        };
+        self.test == Test::Sent && self.calls.values().any(is_fresh)
+    }
+}
+
+/// The interface for the server.
+impl JobCalls {
+    /// Returns when the test image should be sent, if it should.
+    pub(super) fn test_due(&self, now: Instant) -> Option<Instant> {
+        let Test::Due(due) = self.test else { return None };
+        (self.refusal.is_none() && now < self.touched + TESTING_TIME_MAX).then_some(due)
+    }
+
+    /// Returns the position and the input of the next call to send.
+    pub(super) fn next_waiting(&self) -> Option<(u64, u32)> {
+        let is_in_doubt = self.trouble.is_some() || self.doubts_schema();
+        if self.refusal.is_some() || is_in_doubt && self.test != Test::Needless {
+            return None;
+        }
+        let waiting = self.calls.iter().filter(|(_, call)| matches!(call.state, State::Waiting));
+        waiting.map(|(input, call)| (call.position, *input)).min()
+    }
+
+    fn doubts_schema(&self) -> bool {
+        self.misfits.is_some_and(|count| count >= MISFITS_MAX)
+    }
+
+    pub(super) fn must_run_alone(&self, input: u32) -> bool {
+        self.calls[&input].outages >= OUTAGES_MAX
+    }
+
+    pub(super) fn begin(&mut self, ticket: Ticket) -> Attempt {
+        let request = self.request.clone();
+        let Some(input) = ticket.input else {
+            self.test = Test::Sent;
+            return Attempt { ticket, image: request.test_image(), request };
+        };
+        let call = self.calls.get_mut(&input).expect("only a waiting call is sent");
+        call.state = State::Sent(ticket.number);
+        Attempt { ticket, request, image: call.image.encoded.clone() }
+    }
+
+    pub(super) fn handle_reply(&mut self, now: Instant, ticket: &Ticket, reply: Reply) {
+        match &reply {
+            Reply::Answer(answer) => {
+                self.usage.add(answer.usage());
+                self.has_answered = true;
+                self.trouble = None;
+            }
+            Reply::Busy { reason, .. } | Reply::Failed(Failure { reason, .. }) => {
+                let since = self.trouble.as_ref().map_or(now, |trouble| trouble.since);
+                self.trouble = Some(Trouble { since, reason: reason.clone() });
+            }
+        }
+        match ticket.input {
+            Some(input) => self.handle_call(now, input, ticket, reply),
+            None => self.handle_test(now, ticket.sent, reply),
+        }
+    }
+
+    fn handle_call(&mut self, now: Instant, input: u32, ticket: &Ticket, reply: Reply) {
+        // The input may have left the node's lease, and may even have come back.
+        let call = self.calls.get_mut(&input);
+        let is_awaited =
+            |state: &State| matches!(state, State::Sent(sent) if *sent == ticket.number);
+        let Some(call) = call.filter(|call| is_awaited(&call.state)) else { return };
+        let mut needs_test = false;
+        call.state = match reply {
+            Reply::Busy { .. } => State::Waiting,
+            Reply::Failed(failure) => {
+                needs_test = true;
+                let is_lost =
+                    matches!(failure.kind, FailureKind::Disconnected | FailureKind::TimedOut);
+                self.usage.lost_calls += u64::from(is_lost);
+                match failure.kind {
+                    FailureKind::Unreachable => State::Waiting,
+                    _ => State::Suspect { failure, since: now, has_seen_outage: false },
+                }
+            }
+            Reply::Answer(answer) => {
+                match &answer.values {
+                    Ok(_) => self.misfits = None,
+                    Err(BadAnswer::Misfit { .. }) => {
+                        self.misfits = self.misfits.map(|count| count + 1)
+                    }
+                    Err(_) => {}
+                }
+                let outcome = outcome_of(answer, &mut call.image);
+                State::Finished { outcome, latency: now - ticket.sent }
+            }
+        };
+        if (needs_test || self.doubts_schema()) && self.test == Test::Needless {
+            self.test = Test::Due(now);
+        }
+    }
+
+    fn handle_test(&mut self, now: Instant, sent: Instant, reply: Reply) {
+        self.test = Test::Due(now + TEST_INTERVAL);
+        match reply {
+            Reply::Busy { .. } => {}
+            Reply::Failed(Failure { kind: FailureKind::Rejected, reason }) => {
+                self.refusal = Some(reason)
+            }
+            Reply::Failed(_) => {
+                for call in self.calls.values_mut() {
+                    if let State::Suspect { has_seen_outage, .. } = &mut call.state {
+                        *has_seen_outage = true;
+                    }
+                }
+            }
+            Reply::Answer(Answer { values: Err(misfit @ BadAnswer::Misfit { .. }), .. })
+                if self.doubts_schema() =>
+            {
+                self.refusal = Some(format!(
+                    "seems to ignore --schema, because none of its first answers fits. Use a server \
+                     with structured outputs, or describe the fields in --prompt. For a test image, \
+                     {misfit}"
+                ));
+            }
+            Reply::Answer(_) => {
+                if self.doubts_schema() {
+                    self.misfits = None;
+                }
+                self.calls.values_mut().for_each(|call| call.judge(sent));
+                // A call that has failed during the test needs a later test.
+                let has_suspect =
+                    self.calls.values().any(|call| matches!(call.state, State::Suspect { .. }));
+                self.test = if has_suspect { Test::Due(now) } else { Test::Needless };
+            }
+        }
+    }
+}
+
+fn outcome_of(
+    Answer { values, input_tokens, output_tokens }: Answer,
+    image: &mut Image,
+) -> Outcome {
+    match values {
+        Ok(values) => answer::row(values, [input_tokens, output_tokens], image.metadata.take()),
+        Err(problem) => Outcome::Error(problem.to_string()),
+    }
+}

@@ -51,6 +51,9 @@ pub(crate) fn control(
     job: JobId,
     control: JobControl,
 ) -> Result<CommandOutput, CommandError> {
+    if control == JobControl::Cancel {
+        await_calls(client, |other| other == job);
+    }
     let change = JobCommand::Control { job, control };
     let status = ask!(client.change(change), Reply::Status)?;
     if let JobControl::Pause | JobControl::Cancel = control {
@@ -65,10 +68,23 @@ pub(crate) fn control(
 
 /// `cancel all`: cancels every job that has not ended.
 pub(crate) fn cancel_all(client: &mut Client) -> Result<CommandOutput, CommandError> {
+    await_calls(client, |_| true);
     client.change(JobCommand::CancelAll)?;
     await_stored_rows(client, |_| true);
     let text = "every queued or running job is CANCELLED";
     command_output(text, json!({ "job": "all", "status": JobStatus::Cancelled }))
+}
+
+/// Collects the answers that are under way in the jobs that `is_awaited` selects. Cancelling a job
+/// drops its calls, although they are paid.
+fn await_calls(client: &mut Client, is_awaited: impl Fn(JobId) -> bool) {
+    // If this request fails, so does the next, which reports that.
+    let Ok(Reply::Jobs(jobs)) = client.request(ReadRequest::Jobs) else { return };
+    for JobSummary { info, .. } in jobs {
+        if is_awaited(info.job) && info.output.calls_endpoint() && !info.status.has_ended() {
+            wait::await_calls(client, info.job);
+        }
+    }
 }
 
 /// Waits until the paused and cancelled jobs that `is_awaited` selects have stored their rows, so

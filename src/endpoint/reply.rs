@@ -11,10 +11,8 @@ use crate::prompt::Request;
 
 /// The values of `finish_reason` with which servers say that the model has ended its answer.
 const COMPLETE: [&str; 5] = ["stop", "eos", "eos_token", "end_turn", "stop_sequence"];
-/// The phrases by which status 429 says that no pause will help: the quota is empty, or the request
-/// alone exceeds the rate limit.
-const LASTING_LIMITS: [&str; 4] =
-    ["insufficient_quota", "insufficient quota", "insufficient balance", "request too large"];
+/// The phrases by which status 429 says that the quota is empty, so that no pause will help.
+const EMPTY_QUOTA: [&str; 3] = ["insufficient_quota", "insufficient quota", "insufficient balance"];
 /// How much of a server's message or of an unusable answer an error shows.
 const QUOTE_CHARS_MAX: usize = 300;
 
@@ -80,6 +78,10 @@ pub(crate) enum FailureKind {
     Unreachable,
     /// The server will not take this request.
     Rejected,
+    /// The key is wrong, or the quota is empty. No image is to blame for that.
+    Denied,
+    /// The URL or the model is unknown. A proxy says that too while its server restarts.
+    NotFound,
     /// The server has reported an error of its own.
     Internal,
     /// The server has no capacity, or is starting.
@@ -117,24 +119,26 @@ impl Response<'_> {
         let reason = format!("answers with status {status}: {message}");
         let text = String::from_utf8_lossy(self.body).to_lowercase();
         let kind = match status {
-            429 if LASTING_LIMITS.iter().any(|phrase| text.contains(phrase)) => {
-                FailureKind::Rejected
-            }
+            401 | 402 => FailureKind::Denied,
+            429 if EMPTY_QUOTA.iter().any(|phrase| text.contains(phrase)) => FailureKind::Denied,
+            // The request alone exceeds the rate limit.
+            429 if text.contains("request too large") => FailureKind::Rejected,
             429 => return Reply::Busy { reason, pause: self.retry_after },
             503 if self.retry_after.is_some() => {
                 return Reply::Busy { reason, pause: self.retry_after };
             }
-            408 | 503 | 529 => FailureKind::Overloaded,
+            408 | 503 | 504 | 524 | 529 => FailureKind::Overloaded,
+            404 => FailureKind::NotFound,
             300..400 => {
                 let reason = "redirects, which dlc never follows: use the final URL".into();
                 return Reply::failed(FailureKind::Rejected, reason);
             }
             400..500 => FailureKind::Rejected,
             200..300 => {
-                return Reply::failed(
-                    FailureKind::Internal,
-                    format!("sends no answer, but: {message}"),
-                );
+                // What is not even JSON, such as a web page, comes from a wrong URL or from a proxy.
+                let kind =
+                    if body.is_null() { FailureKind::NotFound } else { FailureKind::Internal };
+                return Reply::failed(kind, format!("sends no answer, but: {message}"));
             }
             _ => FailureKind::Internal,
         };
@@ -162,7 +166,10 @@ impl Response<'_> {
     /// Returns `None` if `body` is no chat completion, or if the server has abandoned it.
     fn read_answer(&self, body: &Json, request: &Request) -> Option<Answer> {
         let choice = body.pointer("/choices/0").filter(|choice| choice["message"].is_object())?;
-        if matches!(choice["finish_reason"].as_str(), Some("error" | "abort")) {
+        if matches!(
+            choice["finish_reason"].as_str(),
+            Some("error" | "abort" | "insufficient_system_resource")
+        ) {
             return None;
         }
         let input_tokens = body["usage"]["prompt_tokens"].as_u64();
@@ -183,8 +190,10 @@ impl Response<'_> {
         if let Some(refusal) = message["refusal"].as_str().filter(|text| !text.is_empty()) {
             return Err(BadAnswer::Declined(self.quote(refusal)));
         }
-        match choice["finish_reason"].as_str() {
-            Some("length" | "max_tokens" | "model_length") => return Err(BadAnswer::Truncated),
+        match choice["finish_reason"].as_str().map(str::to_lowercase).as_deref() {
+            Some("length" | "max_tokens" | "model_length" | "model_context_window_exceeded") => {
+                return Err(BadAnswer::Truncated);
+            }
             Some(reason) if !COMPLETE.contains(&reason) => {
                 return Err(BadAnswer::Declined(self.quote(reason)));
             }
@@ -228,13 +237,13 @@ fn text_of(content: &Json) -> String {
 
 /// Removes the reasoning that a server without a parser for it leaves before the answer.
 fn without_reasoning(content: &str) -> &str {
-    let has_opening = content.trim_start().starts_with("<think>");
-    // If the chat template has the opening tag, the content has only the closing tag. That tag is
-    // then on a line of its own, unlike a tag that the model has read in the image.
-    let closing = if has_opening { "</think>" } else { "\n</think>\n" };
-    match content.split_once(closing) {
-        Some((_, answer)) => answer.trim_start(),
-        None if has_opening || content.ends_with("\n</think>") => "",
-        None => content,
-    }
+    let start = content.trim_start();
+    let has_opening = start.starts_with("<think>");
+    let Some((before, answer)) = content.split_once("</think>") else {
+        return if has_opening { "" } else { content };
+    };
+    // If the chat template has the opening tag, the content has only the closing tag. But the model
+    // may also have read a tag in the image, and have put it into its JSON or after an opening tag.
+    let is_quoted = start.starts_with(['{', '`']) || before.contains("<think>");
+    if has_opening || !is_quoted { answer.trim_start() } else { content }
 }

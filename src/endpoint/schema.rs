@@ -293,7 +293,9 @@ impl AnswerSchema {
         {
             return Err(SchemaError::Taken(name.clone()));
         }
+        // An older draft in `$schema` would make the validator ignore some keywords.
         let options = jsonschema::options()
+            .with_draft(jsonschema::Draft::Draft202012)
             .should_validate_formats(true)
             .should_ignore_unknown_formats(false);
         let validator =
@@ -322,7 +324,13 @@ impl AnswerSchema {
                 path => error.masked_with(format!("the value at {path}")).to_string(),
             });
         }
-        convert_fields(&self.columns, &object).ok_or("it has a number that is too large".into())
+        // If no property is required, any object is valid, and its content would be dropped.
+        let is_empty = object.as_object().is_some_and(|fields| fields.is_empty());
+        if !is_empty && self.columns.iter().all(|(name, _)| object.get(name).is_none()) {
+            return Err("it has none of the schema's properties".into());
+        }
+        let values = convert_fields(&self.columns, &object);
+        values.ok_or("it has a number that is too large, or a value of another type".into())
     }
 }
 

@@ -34,6 +34,10 @@ const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 const BUFFER_BYTES: usize = 32 << 10;
 /// A shorter key is a placeholder such as "EMPTY" or "test", which an honest answer may contain.
 const SECRET_LENGTH_MIN: usize = 12;
+/// The length from which a piece of a key counts as secret.
+const PIECE_BYTES: usize = 8;
+/// The maximum number of words that are kept of a server's message.
+const WORDS_MAX: usize = 200;
 const NAME_LENGTH_MAX: usize = 63;
 const CALL_PATH: &str = "/chat/completions";
 
@@ -202,11 +206,18 @@ impl Server {
         Ok(reply)
     }
 
+    /// Removes the key from `text`. A server may have shortened or escaped it, so each word that has a
+    /// piece of the key is removed too.
     fn redact(&self, text: &str) -> String {
-        match &self.key {
-            Some(Key(key)) => text.replace(key, "[key]"),
-            None => text.into(),
-        }
+        let Some(Key(key)) = &self.key else { return text.into() };
+        let has_piece = |word: &str| {
+            let is_in_word = |piece| word.as_bytes().windows(PIECE_BYTES).any(|it| it == piece);
+            key.as_bytes().windows(PIECE_BYTES).any(is_in_word)
+        };
+        let text = text.replace(key, "[key]");
+        // A message shows only its start, and a response may have megabytes.
+        let words = text.split_whitespace().take(WORDS_MAX);
+        Vec::from_iter(words.map(|word| if has_piece(word) { "[key]" } else { word })).join(" ")
     }
 }
 
@@ -231,6 +242,8 @@ fn explain(error: ureq::Error) -> Reply {
                 format!("sends more than {} MiB: set --max-tokens", RESPONSE_BYTES_MAX >> 20);
             return Reply::failed(FailureKind::Rejected, reason);
         }
+        // The standard library has no kind of error for an unknown host.
+        ureq::Error::Io(error) if error.to_string().contains("failed to lookup address") => true,
         ureq::Error::Io(error) => matches!(
             error.kind(),
             ConnectionRefused | HostUnreachable | NetworkUnreachable | AddrNotAvailable

@@ -6,10 +6,15 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::signal_name;
+
+/// A SIGTERM or SIGHUP that follows another within this time is no second request. `timeout` signals
+/// both its command and that command's process group.
+const ECHO_TIME_MAX: Duration = Duration::from_millis(250);
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -34,7 +39,15 @@ pub fn on_signals(handle: impl Fn(&'static str) + Send + Sync + 'static) -> io::
     if !is_ignored(SIGHUP) {
         signals.add_signal(SIGHUP)?;
     }
-    let run = move || signals.forever().filter_map(signal_name).for_each(&*handle);
+    let run = move || {
+        let mut last: Option<Instant> = None;
+        for name in signals.forever().filter_map(signal_name) {
+            if last.is_none_or(|last| last.elapsed() > ECHO_TIME_MAX) {
+                last = Some(Instant::now());
+                handle(name);
+            }
+        }
+    };
     std::thread::Builder::new().name("signals".into()).spawn(run)?;
     change_mask(libc::SIG_BLOCK);
     Ok(())

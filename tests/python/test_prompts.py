@@ -130,7 +130,7 @@ def test_only_a_complete_answer_is_a_result_and_a_bad_one_is_requested_once_more
     ]
     good = [
         completion("<think>Hmm</think>\n\nyes"),
-        completion("Hmm\n</think>\nyes"),
+        completion("Hmm</think>yes"),
         completion([{"type": "text", "text": "yes"}]),
     ]
     replies = dict(enumerate([reply for reply, _ in bad] + good))
@@ -244,6 +244,20 @@ def test_a_pydantic_class_gives_typed_columns(server):
     assert table["output_tokens"].to_pylist() == [OUTPUT_TOKENS] * 2
 
 
+def test_an_answer_is_checked_although_the_schema_is_lax_or_old(server):
+    answers = [{"n": 1}, {}, {"receipt": {"n": 1}}, {"n": -1}]
+    server.reply = lambda call: completion(json.dumps(answers[call.number]))
+    write_images("scans", len(answers))
+    # In this draft, `$ref` would hide `minimum`.
+    schema = {"$schema": "http://json-schema.org/draft-07/schema#"}
+    schema["properties"] = {"n": {"$ref": "#/definitions/count", "minimum": 0}}
+    schema["definitions"] = {"count": {"type": "integer"}}
+    Path("schema.json").write_text(json.dumps(schema))
+    finish(start(server, "--schema", "schema.json"), 3)
+    rows = read_rows()
+    assert [bool(rows[number]["error"]) for number in range(4)] == [False, False, True, True]
+
+
 def test_what_dlc_cannot_do_is_refused_before_any_call(server):
     write_images("scans", 1)
     for properties, advice in [
@@ -323,6 +337,10 @@ def test_a_job_that_ends_early_keeps_each_paid_answer(server, out, end):
     if end != "quota":
         wait_until(lambda: len(server.paid) >= 20 and server.in_flight == 4)
         process.send_signal(end)
+        if end == signal.SIGTERM:
+            # `timeout` sends this signal twice. The pause keeps the kernel from merging them.
+            time.sleep(0.01)
+            process.send_signal(end)
         assert any("under way" in line for line in process.stdout)
         may_answer.set()
     printed = finish(process, 1 if end == "quota" else 130)
@@ -401,7 +419,8 @@ def test_the_key_of_a_private_node_appears_nowhere(server, monkeypatch):
     printed += finish(start(server), 1)
     assert "[key] is wrong" in printed
     assert "--temporary" in str(found)
-    assert KEY not in printed + str(found)
+    server.reply = lambda call: error(401, f"{KEY[:-3]}... is wrong")
+    assert KEY[:-3] not in printed + finish(start(server), 1) + str(found)
     assert find_key() == []
 
 
@@ -450,6 +469,20 @@ def test_a_cluster_knows_endpoints_by_name_and_keeps_their_keys(nodes):
     assert [row["text"] for row in rows] == [None, None, *map(str, range(2, 300))]
     models = subprocess.check_output(["dlc", "--node", address, "--json", "models"])
     assert json.loads(models)["models"] == []
+
+
+def test_a_cancelled_job_keeps_each_paid_answer(nodes):
+    servers = [server for _, server in nodes.values()]
+    for server in servers:
+        server.answer_after(1)
+    cluster = dlc.connect(nodes["n1"][0])
+    job = cluster.submit("vlm", "./scans", out="tables/rows/", endpoint="vlm", prompt="Which?")
+    wait_until(lambda: all(server.in_flight for server in servers))
+    job.cancel()
+    with pytest.raises(dlc.JobCancelledError):
+        job.wait()
+    called = [call.number for server in servers for call in server.calls]
+    assert sorted(read_rows("tables/rows")) == sorted(called)
 
 
 @pytest.mark.parametrize("victim", ["server", "coordinator"])

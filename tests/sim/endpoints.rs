@@ -34,6 +34,10 @@ const REPEATED_CALLS: &str = "calls that were paid again";
 /// The calls that were in flight when their server went away.
 const LOST_CALLS: &str = "calls without a response";
 
+pub fn is_endpoint(model: &ModelKey) -> bool {
+    MODELS.contains(&model.name.as_str())
+}
+
 /// The state of one node's server.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Server {
@@ -133,7 +137,7 @@ impl Sim {
 
     /// Returns why node `id` cannot load `model`, if that is an endpoint without a working server.
     pub fn check_server(&self, id: HostId, model: &ModelKey) -> Result<(), LoadFailure> {
-        if !MODELS.contains(&model.name.as_str()) {
+        if !is_endpoint(model) {
             return Ok(());
         }
         match self.server(id, self.now) {

@@ -8,6 +8,7 @@ use dlc_protocol::model::{ModelFiles, ModelKey};
 use dlc_protocol::scheduler::LoadFailure;
 use dlc_protocol::types::Time;
 
+use crate::endpoints;
 use crate::event_loop::Sim;
 use crate::network::HostId;
 use crate::workload::HEAL_AT;
@@ -67,6 +68,10 @@ impl Sim {
         self.trace.host_event(self.now, id, "load", || format!("{files:?}"));
         let (load_time, mut result) = match self.draw_load(id, &files) {
             Load::Succeeds(time) => (time, Ok("the CPU".into())),
+            // An endpoint needs no memory. A refusal would be its server's, and would end the job.
+            Load::Fails(time) if endpoints::is_endpoint(&files.key) => {
+                (time, Err(LoadFailure::Unavailable("the prompt cannot be read".into())))
+            }
             Load::Fails(time) => (time, Err(LoadFailure::Refused("out of memory".into()))),
         };
         if let Err(failure) = self.check_server(id, &files.key) {

@@ -1,12 +1,14 @@
 //! `wait`: shows a job's progress until it ends.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::parts::RunSummary;
+use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::omissions::{Group, Omissions};
 use dlc_protocol::types::{FileName, JobId};
 use dlc_util::signals::Interruptible;
@@ -205,6 +207,36 @@ pub(crate) fn describe(ended: &JobSummary) -> Value {
         json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
     }
     json
+}
+
+/// Cancels a job, and waits until the rows so far are written. Errors are ignored, because the next
+/// run computes any missing rows.
+pub(crate) fn cancel(client: &mut Client, job: JobId) {
+    let _ = client.change(JobCommand::Control { job, control: JobControl::Cancel });
+    let _ = jobs::await_summary(client, job);
+}
+
+/// Stops `job` from sending further calls, and waits a bounded time for the calls in flight. Errors
+/// are ignored, because the caller goes on with the rows that exist.
+pub(crate) fn await_calls(client: &mut Client, job: JobId) {
+    /// Kubernetes and Slurm kill a process 30 s after SIGTERM, and the rows must be written by then.
+    const TIME_MAX: Duration = Duration::from_secs(22);
+    const POLL_PERIOD: Duration = Duration::from_millis(50);
+    notice(&format!(
+        "waiting up to {} s for the answers that are under way; press Ctrl-C to end at once",
+        TIME_MAX.as_secs()
+    ));
+    let deadline = Instant::now() + TIME_MAX;
+    let _ = client.change(JobCommand::Control { job, control: JobControl::Pause });
+    while jobs::progress(client, job).is_ok_and(|latest| latest.has_unstored_rows) {
+        if deadline <= Instant::now() {
+            notice(
+                "warning: some answers have not arrived in time, and a server may bill them too",
+            );
+            return;
+        }
+        std::thread::sleep(POLL_PERIOD);
+    }
 }
 
 /// Prints the bottleneck of an ended job, if `--verbose` was given.

@@ -5,9 +5,12 @@
 //!
 //! | the test image | the suspect |
 //! |---|---|
-//! | is rejected too | The server refuses the job, for example because of the key or the quota. |
+//! | is rejected too | The server refuses the job, for example because of its model or its prompt. |
 //! | passes at once | It was rejected or has timed out: it gets an error. After any other failure it is sent again, and gets an error if that keeps happening. |
 //! | passes after an outage | It is sent again. After two outages it runs alone, and gets an error if there is a third. |
+//!
+//! A call that is only refused as too many waits for its next turn. It becomes a suspect if that keeps
+//! happening. A wrong key or an empty quota refuses the job without a test.
 //!
 //! The coordinator has each input with an error tried once more, so all of this happens twice
 //! before there is an error row.
@@ -31,6 +34,9 @@ use crate::reply::{Answer, BadAnswer, Failure, FailureKind, Reply};
 const FAILURES_MAX: u32 = 5;
 /// A call that was in flight at the start of this many outages may be their cause.
 const OUTAGES_MAX: u32 = 2;
+/// A call is a suspect each time that a busy server has refused it this often. Tests must be rarer
+/// than attempts, or they would use up a low rate limit.
+const REFUSALS_PER_TEST: u32 = 4;
 /// If this many answers do not fit the schema before any answer does, the server may ignore it.
 const MISFITS_MAX: u32 = 8;
 /// The interval between the tests of a server that gives no answer.
@@ -65,19 +71,19 @@ struct Call {
     position: u64,
     state: State,
     failures: u32,
-    outages: u32,
+    refusals: u32,
 }
 
 impl Call {
     /// Decides about a suspect, now that the server has passed a test that was `sent` at that time.
-    fn judge(&mut self, sent: Instant) {
+    /// `count_outage` adds an outage to the call's record, and returns their number.
+    fn judge(&mut self, sent: Instant, count_outage: impl FnOnce() -> u32) {
         let State::Suspect { failure, since, has_seen_outage } = &self.state else { return };
         if sent < *since {
             return;
         }
         let is_at_fault = if *has_seen_outage {
-            self.outages += 1;
-            self.outages > OUTAGES_MAX
+            count_outage() > OUTAGES_MAX
         } else {
             self.failures += 1;
             let would_recur = matches!(failure.kind, FailureKind::Rejected | FailureKind::TimedOut);
@@ -109,6 +115,9 @@ struct Trouble {
 pub(super) struct JobCalls {
     request: Arc<Request>,
     calls: BTreeMap<u32, Call>,
+    /// The number of outages that began while the call of an input was in flight. It outlasts the
+    /// call, which the node gives up if the server is slow to restart.
+    outages: BTreeMap<u32, u32>,
     test: Test,
     trouble: Option<Trouble>,
     /// Why the server refuses the whole job, as the predicate of a sentence about the server.
@@ -128,6 +137,7 @@ impl JobCalls {
         JobCalls {
             request,
             calls: BTreeMap::new(),
+            outages: BTreeMap::new(),
             test: Test::Needless,
             trouble: None,
             refusal: None,
@@ -164,8 +174,18 @@ impl JobCalls {
     }
 
     pub(super) fn add(&mut self, input: u32, position: u64, image: Image) {
-        let call = Call { image, position, state: State::Waiting, failures: 0, outages: 0 };
+        let mut state = State::Waiting;
+        if self.outages_of(input) > OUTAGES_MAX {
+            let reason = "the server works, but has stopped each time that it got this image";
+            state =
+                State::Finished { outcome: Outcome::Error(reason.into()), latency: Duration::ZERO };
+        }
+        let call = Call { image, position, state, failures: 0, refusals: 0 };
         self.calls.entry(input).or_insert(call);
+    }
+
+    fn outages_of(&self, input: u32) -> u32 {
+        self.outages.get(&input).copied().unwrap_or(0)
     }
 
     pub(super) fn remove(&mut self, inputs: &InputSet) {
@@ -191,6 +211,15 @@ impl JobCalls {
 
     pub(super) fn collect(&mut self, now: Instant, inputs: &[u32], is_closing: bool) -> Collected {
         let mut collected = Collected { must_unload: self.must_unload(now), ..Default::default() };
+        if collected.must_unload {
+            for (input, call) in &self.calls {
+                if let State::Suspect { failure, has_seen_outage, .. } = &call.state
+                    && (*has_seen_outage || failure.kind == FailureKind::TimedOut)
+                {
+                    *self.outages.entry(*input).or_default() += 1;
+                }
+            }
+        }
         if is_closing || collected.must_unload {
             self.calls
                 .retain(|_, call| matches!(call.state, State::Sent(_) | State::Finished { .. }));
@@ -259,7 +288,7 @@ impl JobCalls {
     }
 
     pub(super) fn must_run_alone(&self, input: u32) -> bool {
-        self.calls[&input].outages >= OUTAGES_MAX
+        self.outages_of(input) >= OUTAGES_MAX
     }
 
     pub(super) fn begin(&mut self, ticket: Ticket) -> Attempt {
@@ -273,7 +302,15 @@ impl JobCalls {
         Attempt { ticket, request, image: call.image.encoded.clone() }
     }
 
-    pub(super) fn handle_reply(&mut self, now: Instant, ticket: &Ticket, reply: Reply) {
+    pub(super) fn handle_reply(&mut self, now: Instant, ticket: &Ticket, mut reply: Reply) {
+        if let Reply::Failed(Failure { kind, reason }) = &mut reply {
+            match kind {
+                FailureKind::Denied => self.refusal = Some(reason.clone()),
+                // A server that has answered has the right URL and the model.
+                FailureKind::NotFound if !self.has_answered => *kind = FailureKind::Rejected,
+                _ => {}
+            }
+        }
         match &reply {
             Reply::Answer(answer) => {
                 self.usage.add(answer.usage());
@@ -299,14 +336,22 @@ impl JobCalls {
         let Some(call) = call.filter(|call| is_awaited(&call.state)) else { return };
         let mut needs_test = false;
         call.state = match reply {
-            Reply::Busy { .. } => State::Waiting,
+            Reply::Busy { reason, .. } => {
+                // The other calls go first, in case the server refuses only this one.
+                call.position = ticket.number;
+                call.refusals += 1;
+                needs_test = call.refusals % REFUSALS_PER_TEST == 0;
+                let failure = Failure { kind: FailureKind::Overloaded, reason };
+                let suspect = State::Suspect { failure, since: now, has_seen_outage: false };
+                if needs_test { suspect } else { State::Waiting }
+            }
             Reply::Failed(failure) => {
                 needs_test = true;
                 let is_lost =
                     matches!(failure.kind, FailureKind::Disconnected | FailureKind::TimedOut);
                 self.usage.lost_calls += u64::from(is_lost);
                 match failure.kind {
-                    FailureKind::Unreachable => State::Waiting,
+                    FailureKind::Unreachable | FailureKind::Denied => State::Waiting,
                     _ => State::Suspect { failure, since: now, has_seen_outage: false },
                 }
             }
@@ -330,7 +375,7 @@ impl JobCalls {
     fn handle_test(&mut self, now: Instant, sent: Instant, reply: Reply) {
         self.test = Test::Due(now + TEST_INTERVAL);
         match reply {
-            Reply::Busy { .. } => {}
+            Reply::Busy { .. } => self.clear_refused_calls(),
             Reply::Failed(Failure { kind: FailureKind::Rejected, reason }) => {
                 self.refusal = Some(reason)
             }
@@ -354,12 +399,33 @@ impl JobCalls {
                 if self.doubts_schema() {
                     self.misfits = None;
                 }
-                self.calls.values_mut().for_each(|call| call.judge(sent));
+                for (input, call) in &mut self.calls {
+                    let outages = self.outages.entry(*input);
+                    call.judge(sent, || *outages.and_modify(|count| *count += 1).or_insert(1));
+                }
                 // A call that has failed during the test needs a later test.
-                let has_suspect =
-                    self.calls.values().any(|call| matches!(call.state, State::Suspect { .. }));
-                self.test = if has_suspect { Test::Due(now) } else { Test::Needless };
+                self.test = if self.has_suspect() { Test::Due(now) } else { Test::Needless };
             }
+        }
+    }
+
+    fn has_suspect(&self) -> bool {
+        self.calls.values().any(|call| matches!(call.state, State::Suspect { .. }))
+    }
+
+    /// Clears the suspects that a busy server has refused, now that it has refused the test image too.
+    fn clear_refused_calls(&mut self) {
+        for call in self.calls.values_mut() {
+            if let State::Suspect { failure, .. } = &call.state
+                && failure.kind == FailureKind::Overloaded
+            {
+                call.state = State::Waiting;
+                call.failures = 0;
+            }
+        }
+        // Further tests would take the few requests that the server admits.
+        if !self.has_suspect() && !self.doubts_schema() {
+            self.test = Test::Needless;
         }
     }
 }

@@ -10,6 +10,8 @@ use crate::reply::{Answer, BadAnswer, FailureKind};
 
 const LIMIT: usize = 8;
 const STEP: Duration = Duration::from_millis(100);
+/// How long a run goes on after the node has first unloaded the model.
+const RETURN_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// What a scripted server sees of a request.
 struct Seen {
@@ -72,11 +74,26 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
             if outcome.is_error() { run.errors.push(input) } else { run.results.push(input) }
         }
         open = collected.unfinished;
-        if collected.must_unload {
-            run.unloaded = Some((elapsed, queue.open(now + STEP, &job, &request).unwrap_err()));
+        if collected.must_unload
+            && let Err(failure) = queue.open(now + STEP, &job, &request)
+        {
+            run.unloaded.get_or_insert((elapsed, failure));
         }
-        if open.is_empty() {
+        let has_given_up = run.unloaded.as_ref().is_some_and(|(since, failure)| {
+            matches!(failure, LoadFailure::Refused(_)) || *since + RETURN_TIME_MAX < elapsed
+        });
+        if has_given_up || run.results.len() + run.errors.len() == count as usize {
             return run;
+        }
+        // The node has given up its calls, and gets their inputs again once it has loaded the model.
+        if open.is_empty() && queue.open(now + STEP, &job, &request).is_ok() {
+            open.extend(
+                (0..count)
+                    .filter(|input| !run.results.contains(input) && !run.errors.contains(input)),
+            );
+            for input in &open {
+                queue.add(now + STEP, &job, &request, *input, Image::new(&pixel, None, None));
+            }
         }
     }
     panic!("the calls do not end");
@@ -105,8 +122,8 @@ fn an_image_that_always_fails_gets_an_error_and_no_other_image_does() {
 
 #[test]
 fn a_short_outage_of_any_kind_makes_no_error() {
-    use FailureKind::{Disconnected, Internal, Overloaded, Unreachable};
-    for kind in [Internal, Overloaded, Disconnected, Unreachable] {
+    use FailureKind::{Disconnected, Internal, NotFound, Overloaded, Unreachable};
+    for kind in [Internal, Overloaded, Disconnected, NotFound, Unreachable] {
         let outage = STEP..STEP + Duration::from_secs(10);
         let run =
             run(40, |seen| if outage.contains(&seen.elapsed) { failed(kind) } else { good() });
@@ -118,18 +135,48 @@ fn a_short_outage_of_any_kind_makes_no_error() {
 
 #[test]
 fn an_image_that_crashes_the_server_is_told_from_its_neighbors() {
-    let mut down_until = Duration::ZERO;
-    let mut crashes = 0;
-    let run = run_batches(40, |requests| {
-        let now = requests.first().map_or(Duration::ZERO, |seen| seen.elapsed);
-        if down_until <= now && requests.iter().any(|seen| seen.input == Some(11)) {
-            down_until = now + Duration::from_secs(3);
-            crashes += 1;
+    // The node gives up its calls during the slower restart.
+    for restart in [3, 60].map(Duration::from_secs) {
+        let mut down_until = Duration::ZERO;
+        let mut crashes = 0;
+        let run = run_batches(40, |requests| {
+            let now = requests.first().map_or(Duration::ZERO, |seen| seen.elapsed);
+            if down_until <= now && requests.iter().any(|seen| seen.input == Some(11)) {
+                down_until = now + restart;
+                crashes += 1;
+            }
+            let reply =
+                |_| if now < down_until { failed(FailureKind::Disconnected) } else { good() };
+            requests.iter().map(reply).collect()
+        });
+        assert_eq!((run.errors, run.results.len(), crashes), (vec![11], 39, 3), "{restart:?}");
+    }
+}
+
+#[test]
+fn an_image_that_a_server_always_refuses_as_too_much_gets_an_error() {
+    let busy = || Reply::Busy { reason: "is busy".into(), pause: None };
+    let one = run(40, |seen| if seen.input == Some(3) { busy() } else { good() });
+    assert_eq!((one.errors, one.results.len()), (vec![3], 39));
+    // This server takes one request in 20 s, whichever comes first.
+    let mut next = Duration::ZERO;
+    let slow = run(10, |seen| {
+        if seen.elapsed < next {
+            return Reply::Busy { reason: "is busy".into(), pause: Some(Duration::from_secs(1)) };
         }
-        let reply = |_| if now < down_until { failed(FailureKind::Disconnected) } else { good() };
-        requests.iter().map(reply).collect()
+        next = seen.elapsed + Duration::from_secs(20);
+        good()
     });
-    assert_eq!((run.errors, run.results.len(), crashes), (vec![11], 39, 3));
+    assert_eq!(slow.errors, [0; 0]);
+    assert_eq!(slow.results.len(), 10);
+}
+
+#[test]
+fn an_empty_quota_is_no_fault_of_an_image_even_if_the_test_image_is_affordable() {
+    let run =
+        run(40, |seen| if seen.input.is_some() { failed(FailureKind::Denied) } else { good() });
+    assert_eq!((run.requests.len(), run.errors), (LIMIT, vec![]));
+    assert_eq!(run.unloaded.unwrap().1, LoadFailure::Refused("it fails".into()));
 }
 
 #[test]

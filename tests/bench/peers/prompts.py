@@ -29,7 +29,7 @@ TIMEOUT_SECONDS = 300
 
 
 class Model:
-    """Replies to the calls of a `ChatServer`. A call waits for a slot, and is paid once it has one."""
+    """Replies for a `ChatServer`. A call waits for a slot, and is paid once it has one."""
 
     def __init__(self, situation):
         self.situation = situation
@@ -71,7 +71,7 @@ class Model:
         return completion(str(call.number))
 
     def percent_busy(self):
-        """Counts from the first start of a call to the last, because no client can fill the tail."""
+        """Counts from the first start of a call to the last, as no client can fill the tail."""
         first, last = self.paid[0][1], self.paid[-1][1]
         busy = sum(min(seconds, last - start) for _, start, seconds in self.paid)
         return 100 * busy / SLOTS / (last - first)
@@ -108,7 +108,7 @@ def run(system, model, server, home):
 
 
 def count_answers(directory):
-    """Returns the number of images with exactly one answer, which is right, and of wrong answers."""
+    """Returns how many images have only the right answer, and how many have another one."""
     rows = [json.loads(line) for path in directory.glob("*.jsonl") for line in path.open()]
     for path in directory.glob("*.parquet"):
         try:

@@ -1,41 +1,19 @@
 //! Saves the answers of a job with `--endpoint` that ends early, because they may have cost money.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use dlc_client::Client;
 use dlc_client::jobs::{self, IfIncomplete};
 use dlc_model::postprocess;
-use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::types::JobId;
 use dlc_util::terminal::{counted, notice};
 
-use super::destination;
+use crate::jobs::wait;
 use crate::output::table_output::TablePath;
 use crate::{Caller, CommandError, NodeKind};
 
-/// How long an interrupted command waits for the calls in flight. Kubernetes and Slurm kill a
-/// process 30 s after SIGTERM, and the rows must be written by then.
-const CALLS_TIME_MAX: Duration = Duration::from_secs(22);
-const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The name of the file for the answers, before its extensions, if the output is not a file.
 const FALLBACK_STEM: &str = "dlc-answers";
-
-/// Stops `job` from sending further calls, and waits a bounded time for the calls in flight. Errors
-/// are ignored, because the caller goes on with the rows that exist.
-pub(super) fn await_calls(client: &mut Client, job: JobId) {
-    notice(&format!(
-        "waiting up to {} s for the answers that are under way; press Ctrl-C again to end at once",
-        CALLS_TIME_MAX.as_secs()
-    ));
-    let deadline = Instant::now() + CALLS_TIME_MAX;
-    let _ = client.change(JobCommand::Control { job, control: JobControl::Pause });
-    while Instant::now() < deadline
-        && jobs::progress(client, job).is_ok_and(|latest| latest.has_unstored_rows)
-    {
-        std::thread::sleep(POLL_PERIOD);
-    }
-}
 
 /// Writes the rows of `job`, whose command has failed or `is_interrupted`, to a new file beside
 /// `out`, and names that file. If `out` is `None`, the file is in the working directory.
@@ -53,9 +31,9 @@ pub(super) fn rescue(
             return;
         }
         if is_interrupted {
-            await_calls(client, job);
+            wait::await_calls(client, job);
         }
-        destination::cancel(client, job);
+        wait::cancel(client, job);
     }
     let path = choose_path(out);
     match write(client, job, &path, caller) {

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_protocol::client::{JobStatus, JobSummary, Refusal};
 use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::address::{is_in_bucket, normalize_root};
 use dlc_protocol::types::JobId;
 use dlc_util::atomic_file::WriteError;
@@ -19,8 +18,8 @@ use dlc_util::links::{self, LinkError};
 use dlc_util::terminal::{counted, notice};
 use dlc_util::{parent, progress};
 
+use super::UsageError;
 use super::submission::Submission;
-use super::{UsageError, answers};
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, Failure};
 use crate::jobs::wait;
 use crate::output::accuracy::add_accuracy;
@@ -30,7 +29,7 @@ use crate::output::summary::{self, Times};
 use crate::{Caller, CommandError, CommandOutput, NodeKind};
 
 /// Returns whether the value of `--out` names a directory or a prefix in a bucket.
-pub(super) fn is_destination(out: &str) -> bool {
+pub(crate) fn is_destination(out: &str) -> bool {
     out.ends_with('/') || is_in_bucket(out)
 }
 
@@ -129,11 +128,11 @@ pub(super) fn wait_for_parts(
         (Err(CommandError::Client(ClientError::Interrupted)), NodeKind::Temporary) => {
             drop(submission);
             if calls_endpoint {
-                answers::await_calls(client, job);
+                wait::await_calls(client, job);
             } else {
                 notice("writing the rows so far; press Ctrl-C again to discard them");
             }
-            cancel(client, job);
+            wait::cancel(client, job);
             return Err(DestinationError::JobSuspended { out: out.into() }.into());
         }
         (Err(error), NodeKind::Temporary) => {
@@ -142,7 +141,7 @@ pub(super) fn wait_for_parts(
                 error,
                 CommandError::Client(ClientError::Refused(Refusal::ModelNotLoaded { .. }))
             ) {
-                cancel(client, job);
+                wait::cancel(client, job);
             }
             return Err(error);
         }
@@ -182,13 +181,6 @@ pub(super) fn wait_for_parts(
         notice(&text);
     }
     wait::finish(verdict.map(|()| text), json, caller)
-}
-
-/// Cancels a job, and waits until the rows so far are written. Errors are ignored, because the next
-/// run computes any missing rows.
-pub(super) fn cancel(client: &mut Client, job: JobId) {
-    let _ = client.change(JobCommand::Control { job, control: JobControl::Cancel });
-    let _ = jobs::await_summary(client, job);
 }
 
 /// Why `infer --out DIR/` has not written a result for each input.

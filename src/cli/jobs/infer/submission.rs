@@ -17,7 +17,7 @@ use dlc_protocol::types::JobId;
 use dlc_util::signals::Interruptible;
 use dlc_util::terminal::notice;
 
-use super::destination::{self, DestinationError};
+use super::destination::DestinationError;
 use crate::jobs::wait;
 use crate::{CommandError, NodeKind};
 
@@ -125,7 +125,7 @@ impl Submission {
         match await_writer(client, job) {
             Ok(latest) if needs_writer(&latest) && view.has_marker() => {
                 drop(view);
-                destination::cancel(client, job);
+                wait::cancel(client, job);
                 return DestinationError::JobWithdrawn { job, out: out.into() }.into();
             }
             Ok(latest) if !needs_marker(&latest) => drop(view),

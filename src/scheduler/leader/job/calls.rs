@@ -3,8 +3,9 @@
 //! The server sets the rate of such a job, so the job takes no part in fair sharing. A node gets a
 //! task as soon as it has room for new inputs, and otherwise every [`COLLECTION_INTERVAL`].
 //!
-//! Each call may cost money. So an input with a call never moves to another node, and a node goes on
-//! collecting its answers while the job is paused, or while the node drains. A node whose server is
+//! Each call may cost money. So an input with a call is never stolen, and a node goes on
+//! collecting its answers while the job is paused, or while the node drains. A node that crashes or
+//! hangs, in any job, loses its calls with its leases. A node whose server is
 //! gone gives up its calls and unloads the model, and then loses its lease like any such node.
 
 use std::time::Duration;

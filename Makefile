@@ -195,7 +195,7 @@ bench: ## runs all benchmarks, also after one has failed, and then bench-report 
 bench-report: ## writes tests/bench/README.md, the charts and the README's figures from tests/bench/figures.json
 	@$(or $(PYTHON),python3) -B tests/bench/report/generate.py
 
-bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed also large-node fairness shards lease-holder rerun many-rows many-parts table-rows throttling), NODES=, ROUNDS=, ROWS=
+bench-jobs: build models data ## accuracy, feeding, fairness and repeated runs; PARTS= (accuracy feed also large-node fairness shards embeddings lease-holder rerun many-rows many-parts table-rows throttling), NODES=, ROUNDS=, ROWS=
 	@$(WITH_MINIO) $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
 bench-peers: build data ## dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls prompts engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=

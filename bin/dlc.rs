@@ -21,6 +21,7 @@ use anyhow::{anyhow, bail, ensure};
 use clap::error::ErrorKind::MissingSubcommand;
 use clap::{CommandFactory as _, Parser};
 use dlc_cli::command::{Command, ModelsCommand, list_commands};
+use dlc_cli::gallery::GalleryArguments;
 use dlc_cli::launch::slurm::{self, Leader};
 use dlc_cli::launch::temporary_node::{TemporaryNode, TemporaryNodeError};
 use dlc_cli::local::onnx_session::SessionArguments;
@@ -96,6 +97,9 @@ enum Action {
     /// Compute rows for a `dlc.Predictor`
     #[command(hide = true)]
     Predict(ServeArguments),
+    /// Draw the tiles of `dlc.show`
+    #[command(hide = true)]
+    Gallery(GalleryArguments),
     /// Run an ONNX file for `dlc.Model.from_onnx`
     #[command(hide = true)]
     OnnxSession(SessionArguments),
@@ -158,6 +162,7 @@ fn main() -> ExitCode {
                 .serve()
                 .map_or_else(|error| finish(Err(error), false), |()| ExitCode::SUCCESS);
         }
+        Action::Gallery(gallery) => return finish(gallery.run(), arguments.json),
         Action::OnnxSession(session) => return write_status(session.serve()),
         Action::CheckOutputs { directory } => {
             let refusal = dlc_cli::check_description(directory).err();
@@ -180,6 +185,11 @@ fn main() -> ExitCode {
     }
     if let Command::EmbedText(texts) = command {
         return finish(texts.run(), arguments.json);
+    }
+    if let Command::Search(search) = command
+        && let Some(result) = search.run_without_node()
+    {
+        return finish(result, arguments.json);
     }
     if let Command::Evaluate(evaluate) = command
         && let Some(result) = with_caller(arguments.json, NodeKind::Temporary, |caller| {
@@ -388,8 +398,8 @@ fn connect(
         ),
         (None, Err(error @ KeyError::Missing(_))) => bail!(
             "no node is running on this machine. `infer --out FILE`, `evaluate TABLE`, \
-             `embed-text`, `models` and `train NAME FOLDER` work without one, but the other \
-             commands need a cluster: {error}"
+             `search`, `embed-text`, `models` and `train NAME FOLDER` work without one, but the \
+             other commands need a cluster: {error}"
         ),
         (_, Err(error)) => Err(error.into()),
         (None, Ok(_)) => bail!(

@@ -8,6 +8,7 @@ use dlc_protocol::text::positive;
 use dlc_protocol::types::{FileName, JobId};
 
 use crate::CommandError;
+use crate::embeddings::search::SearchArguments;
 use crate::files::Retention;
 use crate::jobs::evaluate::EvaluateArguments;
 use crate::jobs::infer::{InferArguments, UsageError, dataset};
@@ -46,15 +47,18 @@ pub enum Command {
         /// Train a linear probe on these labelled images
         ///
         /// DATASET is a directory with one subdirectory per class, or any other dataset of `infer`
-        /// that has true labels. The command asks before it replaces a model, unless standard input
-        /// is empty.
+        /// that has true labels. It may also be a table of embeddings, which are then not computed
+        /// again. The command asks before it replaces a model, unless standard input is empty.
         #[arg(value_parser = parse_dataset)]
         dataset: Option<String>,
         /// The options that need a dataset.
         #[command(flatten)]
         options: ProbeOptions,
     },
-    /// Embed texts with CLIP or SigLIP, to search a table of images
+    /// Search a table of embeddings by a text or by an image
+    #[command(after_help = "Example: search embeddings/ \"a red bus\" --report hits.html")]
+    Search(SearchArguments),
+    /// Embed texts with CLIP or SigLIP
     #[command(name = "embed-text")]
     #[command(after_help = "Example: embed-text embeddings/ \"a field of sunflowers\"")]
     EmbedText(EmbedTextArguments),
@@ -301,8 +305,10 @@ impl Command {
     /// Returns whether the command needs no existing cluster state, so that `dlc` can run it on a
     /// node that it starts just for this command.
     pub fn can_run_standalone(&self) -> bool {
-        matches!(self, Command::Models { .. } | Command::Train { dataset: Some(_), .. })
-            || matches!(self, Command::Infer(infer) if !infer.lacks_output() && !infer.detach)
+        matches!(
+            self,
+            Command::Models { .. } | Command::Search(_) | Command::Train { dataset: Some(_), .. }
+        ) || matches!(self, Command::Infer(infer) if !infer.lacks_output() && !infer.detach)
     }
 
     /// Returns the directory or the S3 address of the command's inputs. A node that is started just

@@ -70,6 +70,7 @@ pub fn run(
             train_linear_probe(client, name, dataset, options, caller)
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
+        Command::Search(arguments) => arguments.run(client),
         Command::EmbedText(arguments) => arguments.run(),
         Command::Models { action } => match action {
             None => models::list(client, caller.node),

@@ -24,6 +24,7 @@ pub(crate) mod local;
 mod preload;
 pub mod saved_linear_probes;
 mod stored;
+mod table_models;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -44,11 +45,11 @@ use dlc_protocol::types::ModelName;
 use dlc_util::terminal;
 
 pub use self::composite::JobModels;
-pub(crate) use self::identify::describe_first;
-pub use self::identify::identify;
+pub use self::identify::{describe_first, identify};
 pub use self::local::LocalModelError;
 pub use self::preload::{NotLoaded, preload};
 use self::stored::{ModelContent, during_publication};
+pub use self::table_models::{TableModel, is_linear_probe};
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask, transfer};
 
@@ -321,6 +322,17 @@ impl ModelCopy {
         request: &OutputRequest,
     ) -> Result<ModelCopy, ClientError> {
         let published = find_for(client, name, request)?;
+        ModelCopy::of_published(client, published)
+    }
+
+    /// Downloads a model of the cluster.
+    ///
+    /// # Errors
+    /// One of its files has no readable replica.
+    pub fn of_published(
+        client: &mut Client,
+        published: PublishedModel,
+    ) -> Result<ModelCopy, ClientError> {
         let manifest = read_manifest(client, &published)?;
         let mut weights = Vec::new();
         for file in published.files().all_weights() {

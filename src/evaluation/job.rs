@@ -8,8 +8,22 @@ use dlc_source::LabelsError;
 use crate::metrics::TooManyClasses;
 use crate::summary::Origin;
 
+/// The images that a page shows.
+pub trait Thumbnails {
+    /// Returns the `image` of a row as a JPEG whose longer side has `side` pixels, or `None` if
+    /// it has changed or cannot be read.
+    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>>;
+}
+
+/// Without images, a page shows their names.
+impl<T: Thumbnails> Thumbnails for Option<T> {
+    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
+        self.as_mut()?.thumbnail(image, side)
+    }
+}
+
 /// The rows and the images of a job that has ended. They may come from the table that it wrote.
-pub trait EndedJob {
+pub trait EndedJob: Thumbnails {
     /// Why the job's rows cannot be read or evaluated.
     type Error: From<EvaluationError>;
 
@@ -22,10 +36,6 @@ pub trait EndedJob {
         action: &'static str,
         visit: impl FnMut(Row) -> Result<(), EvaluationError>,
     ) -> Result<(), Self::Error>;
-
-    /// Returns the `image` of a row as a JPEG whose longer side has `side` pixels, or `None` if
-    /// it has changed or cannot be read.
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>>;
 }
 
 /// Why a job cannot be evaluated.

@@ -6,7 +6,7 @@
 //! | [`metrics`] | accuracy, precision, recall and the confusion matrix |
 //! | [`classification`] | applies them to a job, and puts the result into words |
 //! | [`detection`] | COCO's mean average precision (mAP) |
-//! | [`report`] | the HTML page of `--report`, in `evaluate`, `infer` and `train` |
+//! | [`report`] | the HTML page of `--report`, in `evaluate`, `infer`, `train` and `search` |
 //! | [`tile`] | draws one row, and finds its nearest neighbors, for a report or for a job's page |
 //! | [`linear_probe`] | fits a linear probe to labelled embeddings, and validates it |
 //! | `spelling` | finds the label that a user has probably meant |
@@ -23,5 +23,5 @@ mod summary;
 mod tests;
 pub mod tile;
 
-pub use self::job::{EndedJob, EvaluationError};
+pub use self::job::{EndedJob, EvaluationError, Thumbnails};
 pub use self::summary::{Classes, Origin, RowsSummary};

@@ -3,6 +3,8 @@
 
 mod boxes;
 mod embeddings;
+mod gallery;
+mod hits;
 mod labels;
 mod page;
 mod probe;
@@ -11,6 +13,8 @@ mod sample;
 use dlc_protocol::model::OutputKind;
 
 pub use self::boxes::render_comparison;
+pub use self::gallery::render_gallery;
+pub use self::hits::{Hit, render_hits};
 use self::labels::LabelSections;
 use self::page::Head;
 pub use self::page::SIGNATURE;

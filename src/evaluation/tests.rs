@@ -23,7 +23,9 @@ impl EndedJob for Vec<Row> {
     ) -> Result<(), EvaluationError> {
         self.iter().cloned().try_for_each(visit)
     }
+}
 
+impl crate::Thumbnails for Vec<Row> {
     fn thumbnail(&mut self, _: &RowImage, _: u32) -> Option<Vec<u8>> {
         Some(Vec::new())
     }

@@ -38,6 +38,8 @@ const ANSWER_CHARS_MAX: usize = 4_000;
 pub struct Tile {
     image: RowImage,
     content: Content,
+    /// Further lines below the result.
+    values: Vec<Line>,
     /// The most similar images, best first, if a [`NeighborSearch`] has added them.
     neighbors: Vec<Tile>,
 }
@@ -72,7 +74,20 @@ impl Tile {
     }
 
     fn showing(image: RowImage, content: Content) -> Tile {
-        Tile { image, content, neighbors: Vec::new() }
+        Tile { image, content, values: Vec::new(), neighbors: Vec::new() }
+    }
+
+    /// Shows the names and the `values` of further columns below the result.
+    pub fn with_values(self, values: &[(String, String)]) -> Tile {
+        let line =
+            |(name, value): &(String, String)| Line::new(name, shorten(value, ANSWER_CHARS_MAX));
+        Tile { values: values.iter().map(line).collect(), ..self }
+    }
+
+    /// Shows an image with only its cosine similarity to something else.
+    pub(crate) fn of_similarity(file: &str, cosine: f32) -> Tile {
+        let line = Line::new(&format!("{cosine:.3}"), String::new());
+        Tile::showing(RowImage::of_dataset(file), Content::Values(vec![line]))
     }
 
     pub(crate) fn of_mistake(mistake: &Mistake) -> Tile {

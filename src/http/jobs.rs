@@ -78,7 +78,7 @@ enum JobsError {
     #[error("model {0:?} is not published: publish it with `dlc models show`, and use its name")]
     NotAModelName(String),
     #[error(
-        "CSV cannot hold embeddings, boxes, masks or other lists: ask for results.parquet or results.jsonl"
+        "CSV cannot hold embeddings, masks or other lists: ask for results.parquet or results.jsonl"
     )]
     Layout(#[from] TableError),
 }
@@ -378,6 +378,7 @@ impl Table<'_> {
             table.write_row(&row)?;
         }
         table.record_labels(&summary.labels);
+        table.record_options(&summary.spec.output);
         table.record_model(rows.model_record(&summary.spec));
         table.describe_coverage(summary.skipped, summary.is_complete);
         table.finish()

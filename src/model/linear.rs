@@ -9,7 +9,7 @@ use ndarray::linalg::general_mat_mul;
 use ndarray::{Array, Array1, Array2, ArrayView1, Axis, Dimension, Zip, aview1};
 use serde::{Deserialize, Serialize};
 
-use crate::vector::softmax;
+use crate::vector::{normalize, softmax};
 
 /// Gradient descent iterations. More do not improve accuracy.
 const ITERATIONS: usize = 100;
@@ -175,6 +175,31 @@ impl LinearHead {
             biases.advance(&residuals.sum_axis(Axis(0)), 1.0, momentum);
         }
         LinearHead { weights: weights.value, biases: biases.value.to_vec() }
+    }
+
+    /// Scales each embedding to length 1, and returns its logits, of which there is one per class.
+    /// Returns `None` for an embedding whose length is not the one that the head takes.
+    ///
+    /// Zero-shot labels, linear probes and searches all use this function, in jobs and on tables.
+    pub fn apply(&self, embeddings: &[&[f32]]) -> Vec<Option<Vec<f32>>> {
+        let length = self.weights.ncols();
+        let mut matrix = Array2::zeros((embeddings.len(), length));
+        for (mut row, embedding) in matrix.outer_iter_mut().zip(embeddings) {
+            if embedding.len() == length {
+                let row = row.as_slice_mut().expect("the matrix is row-major");
+                row.copy_from_slice(embedding);
+                normalize(row);
+            }
+        }
+        let logits = self.logits(&matrix);
+        let rows = logits.outer_iter().zip(embeddings);
+        rows.map(|(row, embedding)| (embedding.len() == length).then(|| row.to_vec())).collect()
+    }
+
+    /// Returns the head whose only logit is the cosine between an embedding and `query`.
+    pub fn of_query(mut query: Vec<f32>) -> LinearHead {
+        normalize(&mut query);
+        LinearHead { weights: Array1::from(query).insert_axis(Axis(0)), biases: vec![0.0] }
     }
 
     /// Returns the logits of `embeddings`, with the shape `[embeddings, classes]`.

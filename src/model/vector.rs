@@ -4,8 +4,15 @@
 /// left unchanged.
 pub fn normalize(embedding: &mut [f32]) {
     // The squares of very large or small values do not fit `f32`.
-    let norm = embedding.iter().map(|value| f64::from(*value).powi(2)).sum::<f64>().sqrt();
-    let norm = norm.max(f64::MIN_POSITIVE);
+    let square = |value: &f32| f64::from(*value).powi(2);
+    // Several independent sums are vectorized, and a single sum is not.
+    let mut sums = [0.0; 8];
+    let (chunks, rest) = embedding.as_chunks::<8>();
+    for chunk in chunks {
+        sums.iter_mut().zip(chunk).for_each(|(sum, value)| *sum += square(value));
+    }
+    let sum: f64 = sums.into_iter().chain(rest.iter().map(square)).sum();
+    let norm = sum.sqrt().max(f64::MIN_POSITIVE);
     embedding.iter_mut().for_each(|value| *value = (f64::from(*value) / norm) as f32);
 }
 

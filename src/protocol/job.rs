@@ -123,6 +123,9 @@ pub struct OutputSpec {
     /// The name and the type of each column that the answer of an endpoint fills.
     #[serde(deserialize_with = "since::<5, _, _>")]
     pub answer: Vec<(String, KeptType)>,
+    /// The sorted labels of the boxes that a detector keeps. If empty, it keeps all boxes.
+    #[serde(deserialize_with = "since::<5, _, _>")]
+    pub classes: Vec<String>,
 }
 
 /// A field that some detectors give each box, beside its label, confidence and bounds.
@@ -268,6 +271,7 @@ impl OutputSpec {
             also: Vec::new(),
             has_metadata: false,
             box_field: None,
+            classes: Vec::new(),
             ..self.clone()
         })
     }

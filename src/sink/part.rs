@@ -275,6 +275,11 @@ impl PartIndex {
         Header::parse(head, file_bytes)?.parse_index(&head[INDEX_START..])
     }
 
+    /// Returns the true label of each row, or an empty list if no row has one.
+    pub fn into_truths(self) -> Vec<Option<String>> {
+        self.truths
+    }
+
     /// Adds the inputs' identities and the true labels to the decoded `rows` of its part.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! Reads a table of results without a cluster: a single file or a directory of parts, on this
 //! machine or in a bucket.
 
+mod embeddings;
 pub(crate) mod files;
 mod manifest;
 
@@ -17,10 +18,9 @@ use dlc_sink::part::{DamagedPart, PART_BYTES_MAX, PartIndex};
 use dlc_table::{ReadError, TableFile, TableFormat, TableReader};
 
 use self::files::{OpenError, TableFiles};
-use self::manifest::Manifest;
+use self::manifest::{Manifest, Options};
 use crate::directory::Root;
 use crate::error::SourceError;
-use crate::store::Store;
 
 /// A table of results cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +46,8 @@ enum Fault {
          directory that `infer --out` wrote"
     )]
     NoFiles,
+    #[error("cannot start a thread: {0}")]
+    Thread(io::Error),
 }
 
 /// What a table records about the job that has written it. CSV and JSON Lines record nothing.
@@ -59,6 +61,19 @@ pub struct RecordedJob {
     pub classes: Option<Vec<String>>,
     /// The value of `--threshold`.
     pub threshold: Option<f32>,
+    /// The value of `--classes`.
+    pub kept_classes: Vec<String>,
+    /// The value of `--output`.
+    pub output: Vec<String>,
+    /// Whether the column `embedding` may have other vectors than those of [`RecordedJob::output`]:
+    /// `--keep` has copied it from the dataset, or an earlier run had another `--output`.
+    pub has_other_embeddings: bool,
+    /// Whether `--append` has added the rows of another dataset, which may repeat a name.
+    pub has_several_datasets: bool,
+    /// The dataset of a directory's latest run. A stranger may have chosen it.
+    pub dataset: Option<String>,
+    /// The value of `--column`, if [`RecordedJob::dataset`] is known.
+    pub column: Option<String>,
     /// The number of rows that a completed run has left in a directory.
     pub rows: Option<u64>,
     /// Whether the job is still running, was cancelled or has failed.
@@ -80,21 +95,17 @@ pub struct SavedTable {
 }
 
 impl SavedTable {
-    /// Lists the files of the table `name`, and verifies the digests of its parts.
+    /// Lists the files of the table `name`.
     ///
     /// # Errors
-    /// The table is missing or inaccessible, has no files, or has a damaged or missing part.
+    /// The table is missing or inaccessible, has no files, or lacks a part.
     pub fn open(name: &str) -> Result<SavedTable, SavedTableError> {
         let failed = |fault: Fault| SavedTableError { path: name.into(), fault: fault.into() };
         let files = TableFiles::open(name).map_err(|error| failed(error.into()))?;
         if files.files.is_empty() {
             return Err(failed(Fault::NoFiles));
         }
-        let table = SavedTable { name: name.into(), files };
-        for file in &table.files.files {
-            verify(&*table.files.store, file).map_err(|fault| table.error(&file.path, fault))?;
-        }
-        Ok(table)
+        Ok(SavedTable { name: name.into(), files })
     }
 
     /// Returns the warning of the results of vanished inputs in the local `directory`, if that is a
@@ -108,12 +119,17 @@ impl SavedTable {
     /// # Errors
     /// The newest file is unreadable or malformed.
     pub fn recorded_job(&self) -> Result<RecordedJob, SavedTableError> {
-        let metadata = self.newest().read(|reader| Ok(reader.metadata().clone()))?;
-        let classes = metadata.get("dlc.labels");
+        // A damaged footer would otherwise be reported without its remedy.
+        let metadata = self.newest().load()?.0.metadata().clone();
+        let list_of =
+            |key: &str| json::parse(metadata.get(key)?.as_bytes(), JsonKind::Settings).ok();
         let mut job = RecordedJob {
             model: metadata.get("model").cloned(),
             digest: metadata.get("digest").cloned(),
-            classes: classes.and_then(|list| json::parse(list.as_bytes(), JsonKind::Settings).ok()),
+            classes: list_of("dlc.labels"),
+            kept_classes: list_of("classes").unwrap_or_default(),
+            output: Vec::from_iter(metadata.get("output").cloned()),
+            has_other_embeddings: metadata.contains_key("kept_embedding"),
             threshold: metadata.get("threshold").and_then(|text| text.parse().ok()),
             is_unfinished: metadata.get("complete").is_some_and(|text| text == "false"),
             ..RecordedJob::default()
@@ -123,11 +139,24 @@ impl SavedTable {
             return Ok(job);
         };
         job.threshold = manifest.options.threshold.as_ref().and_then(|text| text.parse().ok());
+        job.kept_classes = manifest.options.classes.clone();
+        job.output = manifest.options.output.clone();
+        let Options { embeddings, keep, output, .. } = &manifest.options;
+        job.has_other_embeddings = !embeddings && keep.iter().any(|name| name == "embedding")
+            || manifest.earlier_models.iter().any(|earlier| earlier.options.output != *output);
+        job.dataset = manifest.dataset.clone();
+        job.has_several_datasets = manifest.has_several_datasets;
+        job.column = manifest.options.column.clone();
         job.rows = manifest.rows;
         job.is_unfinished = !manifest.complete;
         job.has_earlier_models = !manifest.earlier_models.is_empty();
         job.vanished = manifest.vanished_warning();
         Ok(job)
+    }
+
+    /// Returns whether the table is a directory, and not a single file.
+    pub fn is_directory(&self) -> bool {
+        self.files.is_directory
     }
 
     /// Returns when the table was last written, in milliseconds since 1970. Returns `None` for a
@@ -141,13 +170,17 @@ impl SavedTable {
 
     /// Iterates over the table's files. Newer parts come first, because their rows replace the rows
     /// of older parts.
-    pub fn files(&self) -> impl Iterator<Item = SavedFile<'_>> {
+    pub fn files(&self) -> impl DoubleEndedIterator<Item = SavedFile<'_>> {
         self.files.files.iter().rev().map(|file| SavedFile { table: self, file })
     }
 
     /// Returns the first of [`SavedTable::files`].
     pub fn newest(&self) -> SavedFile<'_> {
         self.files().next().expect("`open` refuses a table without files")
+    }
+
+    fn failure(&self, fault: Fault) -> SavedTableError {
+        SavedTableError { path: self.name.clone(), fault: fault.into() }
     }
 
     fn error(&self, file: &RelativePath, fault: Fault) -> SavedTableError {
@@ -160,13 +193,15 @@ impl SavedTable {
 }
 
 /// One file of a [`SavedTable`].
+#[derive(Clone, Copy)]
 pub struct SavedFile<'a> {
     table: &'a SavedTable,
     file: &'a FilePart,
 }
 
 impl SavedFile<'_> {
-    /// Opens the file, and passes it to `read`.
+    /// Opens the file, and passes it to `read`. This does not verify a part, so a caller that reads
+    /// results must use [`SavedFile::load`].
     ///
     /// # Errors
     /// The file is unreadable or malformed, or `read` fails.
@@ -183,6 +218,28 @@ impl SavedFile<'_> {
         TableReader::open(content, format).and_then(read).map_err(|error| self.error(error))
     }
 
+    /// Opens the file. For a part, it also verifies the digest, because Parquet's pages have no
+    /// checksums, and returns the true label of each row. That list is empty if no row has one.
+    ///
+    /// # Errors
+    /// The file is unreadable, malformed or damaged.
+    pub fn load(&self) -> Result<(TableReader, Vec<Option<String>>), SavedTableError> {
+        if !is_part(self.file) {
+            return Ok((self.read(Ok)?, Vec::new()));
+        }
+        let failed = |fault| self.table.error(&self.file.path, fault);
+        let content = self.table.files.store.read_whole(&self.file.path, PART_BYTES_MAX);
+        let content = content.map_err(|error| failed(error.into()))?;
+        let truths = match PartIndex::of_file(&content) {
+            Ok(index) => index.into_truths(),
+            // A part that another program has rewritten is an ordinary Parquet file.
+            Err(DamagedPart::NoIndex) => Vec::new(),
+            Err(damage) => return Err(failed(Fault::Damaged(damage))),
+        };
+        let reader = TableReader::open(TableFile::in_memory(content), TableFormat::Parquet);
+        Ok((reader.map_err(|error| self.error(error))?, truths))
+    }
+
     /// Adds the file's name to an `error` of its reader.
     pub fn error(&self, error: ReadError) -> SavedTableError {
         self.table.error(&self.file.path, error.into())
@@ -191,16 +248,4 @@ impl SavedFile<'_> {
 
 fn is_part(file: &FilePart) -> bool {
     matches!(DestinationFile::parse(&file.path.to_string()), Some(DestinationFile::Part(_)))
-}
-
-/// Checks the digest of `file` if it is a part, because its Parquet pages have no checksums.
-fn verify(store: &dyn Store, file: &FilePart) -> Result<(), Fault> {
-    if !is_part(file) {
-        return Ok(());
-    }
-    match PartIndex::of_file(&store.read_whole(&file.path, PART_BYTES_MAX)?) {
-        // A part that another program has rewritten is an ordinary Parquet file.
-        Ok(_) | Err(DamagedPart::NoIndex) => Ok(()),
-        Err(damage) => Err(Fault::Damaged(damage)),
-    }
 }

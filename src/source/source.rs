@@ -71,6 +71,11 @@ impl Source {
         Source::new(Arc::new(file), selection)
     }
 
+    /// Returns which files of the store are the dataset, and their format if it has been detected.
+    pub fn selection(&self) -> &Arc<Selection> {
+        &self.selection
+    }
+
     /// Returns another selection in the same store.
     pub(crate) fn selecting(&self, selection: &Selection) -> Source {
         Source { selection: selection.clone().into(), ..self.clone() }

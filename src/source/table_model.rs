@@ -43,7 +43,7 @@ pub enum RecordedModel {
     },
     /// Any other model. The table does not lead to a text tower for it.
     Other {
-        /// A name or a path, only for display.
+        /// A name or a path. It proves nothing, so whoever opens it must compare the identity.
         name: String,
         /// The digest of the model's identity, in 64 hexadecimal digits.
         digest: String,
@@ -51,6 +51,15 @@ pub enum RecordedModel {
 }
 
 impl RecordedModel {
+    /// Returns the repository, the path or the name by which the table's job has found the model.
+    pub fn name(&self) -> &str {
+        match self {
+            RecordedModel::Hub { repository: name, .. }
+            | RecordedModel::Checkpoint { path: name, .. }
+            | RecordedModel::Other { name, .. } => name,
+        }
+    }
+
     /// Returns the model of an untrusted `record`, or `None` if dlc cannot have written it.
     fn validate(record: ModelRecord) -> Option<RecordedModel> {
         if !record.is_plausible() || record.name.contains(char::is_control) {
@@ -154,11 +163,11 @@ pub fn is_table(name: &str) -> bool {
 
 /// Returns the model that has computed `table`, which is a Parquet file or a directory of parts, on
 /// this machine or in a bucket. If the parts record one model at several paths or commits, the
-/// newest part decides. May block.
+/// newest part decides. The text is the model's [identity](ModelRecord::identity). May block.
 ///
 /// # Errors
 /// The table mixes models, does not record the model of all its rows, or cannot be read.
-pub fn model_of_table(table: &str) -> Result<RecordedModel, TableModelError> {
+pub fn model_of_table(table: &str) -> Result<(RecordedModel, String), TableModelError> {
     if files::is_single_file(table) && !is_parquet(Path::new(table)) {
         return Err(TableModelError::Unrecorded(table.into()));
     }
@@ -183,7 +192,7 @@ pub fn model_of_table(table: &str) -> Result<RecordedModel, TableModelError> {
         }
         newest = Some((model, identity));
     }
-    newest.map(|(model, _)| model).ok_or_else(|| TableModelError::Unrecorded(table.into()))
+    newest.ok_or_else(|| TableModelError::Unrecorded(table.into()))
 }
 
 fn read_model(store: &dyn Store, file: &FilePart) -> Result<FileModel, ReadError> {
@@ -271,7 +280,7 @@ mod tests {
     }
 
     fn describe(path: &Path) -> String {
-        match model_of_table(path.to_str().unwrap()) {
+        match model_of_table(path.to_str().unwrap()).map(|(model, _)| model) {
             Ok(model) => model.to_string(),
             Err(error) => error.to_string(),
         }

@@ -8,6 +8,7 @@ use dlc_protocol::encoding::json::{self, JsonKind};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use serde::de::IgnoredAny;
 
+use crate::csv_table::CsvTable;
 use crate::parquet_encoder::CREATED_BY;
 use crate::schema::Schema;
 use crate::writer::TableFormat;
@@ -24,7 +25,7 @@ const LINE_BYTES_MAX: u64 = 128 << 20;
 /// A file that is unreadable or malformed is not a table.
 pub fn is_table(file: File, format: TableFormat, schema: &Schema) -> bool {
     let expected = match format {
-        TableFormat::Csv => sorted(schema.csv_header()),
+        TableFormat::Csv => sorted(CsvTable::new(schema).header()),
         _ => sorted(schema.fields().map(|field| field.name())),
     };
     recognize(file, format, |names| names == expected)

@@ -15,8 +15,10 @@
 mod arrow;
 mod arrow_stream;
 mod cells;
+mod csv_table;
 mod existing;
 mod footer;
+mod json;
 mod kept_json;
 mod parquet_decoder;
 mod parquet_encoder;
@@ -25,7 +27,6 @@ mod record;
 mod schema;
 #[cfg(test)]
 mod tests;
-mod text;
 mod writer;
 
 pub use self::arrow::file_schema::FileSchema;
@@ -34,7 +35,7 @@ pub use self::arrow_stream::arrow_stream;
 pub use self::existing::{is_table, may_be_table};
 pub use self::footer::Footer;
 pub use self::parquet_decoder::{DecodeError, decode_parquet};
-pub use self::reader::{ReadError, TableFile, TableReader};
+pub use self::reader::{EmbeddingRow, ReadError, TableFile, TableReader};
 pub use self::record::{Floats, Record, Value};
 pub use self::schema::{Column, ColumnType, Schema};
 pub use self::writer::{TableError, TableFormat, TableLayout, TableWriter, row_json};

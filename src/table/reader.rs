@@ -5,17 +5,20 @@
 //! decoder of Parquet trusts the sizes in a file, so a node must not use this module.
 
 mod conversion;
+mod embeddings;
 mod file;
 mod records;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use parquet::errors::ParquetError;
 
 use self::conversion::convert;
+pub use self::embeddings::EmbeddingRow;
 pub use self::file::TableFile;
 use self::records::Header;
 use crate::record::{Record, Value};
@@ -37,6 +40,9 @@ pub enum ReadError {
     /// The file is not valid Parquet.
     #[error(transparent)]
     Parquet(#[from] ParquetError),
+    /// Embeddings were asked of CSV or JSON Lines.
+    #[error("it is not a Parquet file")]
+    NotParquet,
     /// A row exceeds the limit on memory.
     #[error("a row is longer than {} MiB", records::ROW_BYTES_MAX >> 20)]
     LongRow,
@@ -109,26 +115,67 @@ impl TableReader {
             to_row(schema, &record?).map_err(invalid)
         }))
     }
+
+    /// Returns whether the table has the columns of an embedding model.
+    pub fn has_embeddings(&self) -> bool {
+        embeddings::COLUMNS.iter().all(|name| self.columns().iter().any(|column| column == name))
+    }
+
+    /// Returns the number of row groups. The text formats have none.
+    pub fn row_groups(&self) -> usize {
+        self.header.group_sizes().count()
+    }
+
+    /// Iterates over the rows of some row `groups`, in batches of about 1 MB.
+    ///
+    /// # Errors
+    /// The file is damaged, is not Parquet, lacks a column, or has a result without a finite
+    /// embedding.
+    pub fn embeddings(
+        &self,
+        groups: Range<usize>,
+    ) -> Result<impl Iterator<Item = Result<Vec<EmbeddingRow>, ReadError>> + use<>, ReadError> {
+        let mut rows_before =
+            self.header.group_sizes().take(groups.start).fold(0, u64::saturating_add);
+        let batches = self.header.batches(&self.file, &embeddings::COLUMNS, groups)?;
+        Ok(batches.map(move |batch| {
+            let rows = embeddings::to_rows(&batch?, rows_before)?;
+            rows_before = rows_before.saturating_add(rows.len() as u64);
+            Ok(rows)
+        }))
+    }
 }
 
 /// Converts the values of `file`, `error` and the columns of `schema`. Returns the name of the
 /// column whose value is invalid, if any.
 fn to_row<'a>(schema: &'a Schema, record: &[Value]) -> Result<Row, &'a str> {
     let [file, error, results @ ..] = record else { unreachable!("`rows` has selected these") };
-    // An error always has a message, so an empty text is a null that another program has filled.
-    let is_result = *error == Value::Null || *error == Value::Text(String::new());
-    let outcome = if is_result {
-        let mut values = Vec::new();
-        for (column, value) in schema.columns.iter().zip(results) {
-            values.resize(values.len().max(column.position + 1), Value::Null);
-            values[column.position] = convert(&column.kind, value).ok_or(&*column.name)?;
+    let outcome = match read_error(error).ok_or(Field::Error.name())? {
+        Some(message) => Outcome::Error(message),
+        None => {
+            let mut values = Vec::new();
+            for (column, value) in schema.columns.iter().zip(results) {
+                values.resize(values.len().max(column.position + 1), Value::Null);
+                values[column.position] = convert(&column.kind, value).ok_or(&*column.name)?;
+            }
+            Record(values).encode()
         }
-        Record(values).encode()
-    } else {
-        Outcome::Error(error.to_text().ok_or(Field::Error.name())?)
     };
-    // The error row of a list's null entry has an empty name, which CSV cannot tell from a null.
-    let file = if *file == Value::Null { Some(String::new()) } else { file.to_text() };
-    let file = file.ok_or(Field::File.name())?;
+    let file = read_file(file).ok_or(Field::File.name())?;
     Ok(Row { index: 0, file, truth: None, kept: None, outcome, identity: None })
+}
+
+/// Reads a value of the column `file`. Returns `None` if it is invalid.
+fn read_file(value: &Value) -> Option<String> {
+    // The error row of a list's null entry has an empty name, which CSV cannot tell from a null.
+    if *value == Value::Null { Some(String::new()) } else { value.to_text() }
+}
+
+/// Reads a value of the column `error`, which a result lacks. Returns `None` if it is invalid.
+fn read_error(value: &Value) -> Option<Option<String>> {
+    if *value == Value::Null {
+        return Some(None);
+    }
+    // An error always has a message, so an empty text is a null that another program has filled.
+    value.to_text().map(|message| Some(message).filter(|message| !message.is_empty()))
 }

@@ -71,28 +71,33 @@ pub struct Column {
     /// Whether CSV shows all digits of the column's floats. Otherwise it shows six decimals, as for
     /// confidences.
     pub is_exact: bool,
+    /// Whether the column lists the boxes of a detector, each of which gets a line in CSV.
+    pub has_boxes: bool,
 }
 
 impl Column {
     /// Creates a column that is not a top-k ranking.
     pub fn new(name: &str, position: usize, kind: ColumnType) -> Column {
-        Column { name: name.into(), position, kind, ranks: None, is_exact: false }
+        Column { name: name.into(), position, kind, ranks: None, is_exact: false, has_boxes: false }
     }
 
-    /// Iterates over the CSV columns of a top-k ranking, after its best entry: each item has the
-    /// zero-based rank, and a field's index and name.
-    pub(crate) fn lower_ranks(&self) -> impl Iterator<Item = (usize, usize, &str)> {
-        (1..self.ranks.unwrap_or(0)).flat_map(|rank| {
-            let fields = self.rank_fields().unwrap_or_default().iter().enumerate();
-            fields.map(move |(index, (name, _))| (rank, index, name.as_str()))
-        })
+    /// Returns the CSV columns of a top-k ranking after its best entry, such as `label2`. Each has
+    /// its name, its rank from 0, and the position of its field.
+    pub(crate) fn lower_ranks(&self) -> Vec<(String, usize, usize)> {
+        let mut columns = Vec::new();
+        for rank in 1..self.ranks.unwrap_or(0) {
+            for (position, (name, _)) in self.element_fields().into_iter().flatten().enumerate() {
+                columns.push((format!("{name}{}", rank + 1), rank, position));
+            }
+        }
+        columns
     }
 
-    /// Returns the fields of each rank, or `None` if this is not a ranking.
-    pub(crate) fn rank_fields(&self) -> Option<&[(String, ColumnType)]> {
+    /// Returns the fields of each element, or `None` if this is not a list of structs.
+    pub(crate) fn element_fields(&self) -> Option<&[(String, ColumnType)]> {
         match &self.kind {
             ColumnType::List(element) if let ColumnType::Struct(fields) = &**element => {
-                self.ranks.map(|_| &fields[..])
+                Some(fields)
             }
             _ => None,
         }
@@ -128,7 +133,8 @@ impl Schema {
     /// compared ignoring case, as in Spark and DuckDB.
     pub fn keeping(mut self, kept: &[KeptColumn]) -> Schema {
         self.kept.clear();
-        let names = self.fields().map(|field| field.name().into()).chain(self.csv_header());
+        let ranks = self.columns.iter().flat_map(Column::lower_ranks).map(|(name, ..)| name);
+        let names = self.fields().map(|field| field.name().into()).chain(ranks);
         let mut taken = BTreeSet::from_iter(names.map(|name| name.to_lowercase()));
         for column in kept {
             // For tar shards, `--keep` names file extensions, which may have a leading dot.
@@ -168,18 +174,6 @@ impl Schema {
     pub fn scalars(mut self) -> Schema {
         self.columns.retain(|column| column.kind.is_scalar());
         self
-    }
-
-    /// Returns the names of the CSV columns. A top-k ranking becomes numbered columns, such as
-    /// `label2` and `confidence2`.
-    pub(crate) fn csv_header(&self) -> Vec<String> {
-        let names = |field: Field| match field {
-            Field::Column(column) if column.ranks.is_some() => {
-                column.lower_ranks().map(|(rank, _, name)| format!("{name}{}", rank + 1)).collect()
-            }
-            field => vec![field.name().into()],
-        };
-        self.fields().flat_map(names).collect()
     }
 
     /// Iterates over all columns in table order: `file`, the scalar results, `error`, the other

@@ -3,15 +3,17 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::{ModelKey, ModelRecord};
 use dlc_protocol::outcome::{Outcome, RowBytes};
 use dlc_protocol::results::Row;
 
 use crate::cells::Cells;
+use crate::csv_table::{self, CsvTable};
 use crate::footer::MODEL_KEY;
+use crate::json::JsonRow;
 use crate::parquet_encoder::ParquetEncoder;
-use crate::schema::{ColumnType, Schema};
-use crate::text::{self, JsonRow};
+use crate::schema::Schema;
 
 /// Encoded rows are passed on once they amount to this many bytes.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -25,18 +27,12 @@ pub enum TableError {
          directory of Parquet files, `infer` takes `--out {0}/`"
     )]
     UnknownFormat(PathBuf),
-    /// CSV was requested for a table with this column of lists.
+    /// CSV was requested for a table with this column of lists or images.
     #[error(
-        "CSV cannot hold embeddings, boxes, masks or other lists (column `{0}`): write to a file that ends in \
-         .parquet or .jsonl, or print JSON Lines with `--out - --json`"
+        "CSV cannot hold embeddings, masks or other lists (column `{0}`): write to a file that ends \
+         in .parquet or .jsonl, or print JSON Lines with `--out - --json`"
     )]
     NestedInCsv(String),
-    /// CSV was requested for a table with this column of structs.
-    #[error(
-        "CSV cannot hold the column `{0}`, because it is a struct: write to a file that ends in \
-         .parquet or .jsonl, or print JSON Lines with `--out - --json`"
-    )]
-    StructInCsv(String),
 }
 
 /// The file format of a table.
@@ -76,16 +72,14 @@ impl TableLayout {
     /// Checks that `format` can hold `schema`.
     ///
     /// # Errors
-    /// CSV holds only scalars and top-k rankings.
+    /// CSV holds no embeddings and no images, and of the other lists only rankings and boxes.
     pub fn new(format: TableFormat, schema: Schema) -> Result<TableLayout, TableError> {
-        let mut columns = schema.columns.iter();
-        match columns.find(|column| !column.kind.is_scalar() && column.rank_fields().is_none()) {
-            Some(column) if format == TableFormat::Csv => match column.kind {
-                ColumnType::Struct(_) => Err(TableError::StructInCsv(column.name.clone())),
-                _ => Err(TableError::NestedInCsv(column.name.clone())),
-            },
-            _ => Ok(TableLayout { format, schema }),
+        if format == TableFormat::Csv
+            && let Some(name) = CsvTable::new(&schema).find_unfit_column()
+        {
+            return Err(TableError::NestedInCsv(name.into()));
         }
+        Ok(TableLayout { format, schema })
     }
 
     /// Returns the format.
@@ -100,7 +94,7 @@ impl TableLayout {
 }
 
 enum Encoder {
-    Csv,
+    Csv(CsvTable),
     JsonLines,
     Parquet(Box<ParquetEncoder>),
 }
@@ -126,8 +120,9 @@ impl<W: Write> TableWriter<W> {
         let mut buffer = Vec::new();
         let encoder = match format {
             TableFormat::Csv => {
-                text::append_csv_record(&mut buffer, schema.csv_header());
-                Encoder::Csv
+                let table = CsvTable::new(&schema);
+                csv_table::append_line(&mut buffer, table.header());
+                Encoder::Csv(table)
             }
             TableFormat::JsonLines => Encoder::JsonLines,
             TableFormat::Parquet => Encoder::Parquet(ParquetEncoder::new(&schema, model).into()),
@@ -161,7 +156,7 @@ impl<W: Write> TableWriter<W> {
         self.rows += 1;
         self.errors += u64::from(outcome.is_error());
         match &mut self.encoder {
-            Encoder::Csv => text::append_csv_row(&mut self.buffer, &self.schema, &cells),
+            Encoder::Csv(table) => table.append_row(&mut self.buffer, &self.schema, &cells),
             Encoder::JsonLines => {
                 serde_json::to_writer(&mut self.buffer, &JsonRow(&self.schema, &cells))?;
                 self.buffer.push(b'\n');
@@ -206,13 +201,22 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
-    /// Records the job's `threshold`, if it has one, in the metadata of a Parquet file. The text
-    /// formats have no place for that number.
-    pub fn record_threshold(&mut self, threshold: Option<f32>) {
-        if let Encoder::Parquet(encoder) = &mut self.encoder
-            && let Some(threshold) = threshold
-        {
+    /// Records in the metadata of a Parquet file the options that its columns do not show, if the job
+    /// has them: `threshold`, the JSON list `classes`, and the name of the selected `output`.
+    /// `kept_embedding` says that the column `embedding` is the dataset's, and not the model's.
+    pub fn record_options(&mut self, output: &OutputSpec) {
+        let Encoder::Parquet(encoder) = &mut self.encoder else { return };
+        if let Some(threshold) = output.threshold {
             encoder.annotate("threshold", threshold);
+        }
+        if !output.classes.is_empty() {
+            encoder.annotate("classes", serde_json::Value::from(output.classes.clone()));
+        }
+        if self.schema.kept.iter().any(|column| column.name == "embedding") {
+            encoder.annotate("kept_embedding", true);
+        }
+        if let [selected] = &output.outputs[..] {
+            encoder.annotate("output", &selected.name);
         }
     }
 

@@ -530,7 +530,7 @@ fn a_table_leads_back_to_its_checkpoint_or_its_commit() {
         let output = infer.args(options).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let table = fixture.path("rows.parquet");
-        let recorded = dlc_source::model_of_table(table.to_str().unwrap()).unwrap();
+        let (recorded, _) = dlc_source::model_of_table(table.to_str().unwrap()).unwrap();
         fs::remove_file(table).unwrap();
         recorded
     };

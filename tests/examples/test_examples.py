@@ -18,6 +18,8 @@ from PIL import Image
 from torchvision import models
 from transformers import pipeline
 
+import dlc
+
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "bin/examples"
 
@@ -110,21 +112,21 @@ def read_files(directory):
     return {str(path.relative_to(directory)): path.read_bytes() for path in files}
 
 
-def test_search_table(photos, monkeypatch):
+def test_a_search_of_real_photographs(photos, monkeypatch):
     monkeypatch.setenv("DLC_PYTHON", "false")
     model = "google/siglip-base-patch16-224"
     embed = ["dlc", "infer", model, photos, "--out", "embeddings/"]
     assert subprocess.run(embed, check=False).returncode == 3
 
     for text, expected in ("A rocket at night", "june/rocket.jpg"), ("a cat", "june/chelsea.png"):
-        files = [line.split()[1] for line in run("search_table.py", "embeddings/", text)]
+        files = dlc.search("embeddings/", text)["file"].to_pylist()
         assert len(files) == 4 and files[0] == expected
 
     # This model's vectors have the same length as SigLIP's.
     other = ["google/vit-base-patch16-224", photos, "--task", "embedding", "--out", "other/"]
     assert subprocess.run(["dlc", "infer", *other], check=False).returncode == 3
-    with pytest.raises(subprocess.CalledProcessError):
-        run("search_table.py", "other/", "a cat")
+    with pytest.raises(dlc.InvalidInputError, match="no text tower"):
+        dlc.search("other/", "a cat")
 
 
 def test_sort_photographs(photos):

@@ -103,6 +103,8 @@ def test_bucket(page, store):
 
 def test_detection(page, introducer):
     page.run()
+    page.run()
+    assert set(pandas.read_csv("boxes.csv")["label"].dropna()) == {"person"}
     rows = [json.loads(line) for line in Path("boxes.jsonl").read_text().splitlines()]
     images = [
         {"id": number, "file_name": row["file"], "width": row["width"], "height": row["height"]}
@@ -319,6 +321,8 @@ def test_zero_shot(page):
     Path("bin").symlink_to(ROOT / "bin")
     shutil.copytree("photos", "examples")
     page.run()
+    page.run()
+    assert Path("hits.html").read_text().count("<img") == 10
     page.run()
     page.run()
     assert len(list(Path("sorted").rglob("*.jpg"))) == 40

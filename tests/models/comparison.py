@@ -145,6 +145,23 @@ def check_zero_shot(model, photographs):
     return f"{embeddings}, zero-shot {scores}"
 
 
+def check_labels_of_table(model, photographs):
+    """Checks that a table of embeddings, plain or normalized, gets the labels of its images."""
+    options = ["--labels", ", ".join(LABELS), "--top", len(LABELS)]
+    expected, _ = infer(model, photographs, *options)
+    largest = 0
+    for normalize in [[], ["--normalize"]]:
+        dlc("infer", model, photographs, "--out", "table.parquet", *normalize)
+        printed = dlc("--json", "infer", model, "table.parquet", "--out", "-", *options)
+        for row, other in zip(map(json.loads, printed.splitlines()), expected, strict=True):
+            require(row["file"] == other["file"], "the table's rows have another order")
+            for entry, wanted in zip(row["top"], other["top"], strict=True):
+                require(entry["label"] == wanted["label"], f"{row['file']} has other labels")
+                largest = max(largest, abs(entry["confidence"] - wanted["confidence"]))
+    require(largest <= 1e-4, f"a confidence from the table differs by {largest:.1e}")
+    return f"labels of a table within {largest:.0e}"
+
+
 def check_detector(model, photographs):
     rows, images = infer(model, photographs, "--threshold", 0)
     return compare_boxes(rows, originals.detect(model, images))

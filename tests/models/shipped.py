@@ -150,6 +150,7 @@ def check_original(entry, photographs):
     if find_task(entry.repository) == "text":
         with without_python():
             verdict += f", {comparison.check_zero_shot(entry.repository, photographs)}"
+            verdict += f", {comparison.check_labels_of_table(entry.repository, photographs)}"
     return verdict
 
 
@@ -157,6 +158,8 @@ def check_random(entry, photographs):
     directory = save_random(entry)
     result = run(directory, photographs)
     verdict = compare(directory, *result)
+    if find_task(directory) == "text":
+        verdict += f", {comparison.check_labels_of_table(directory, photographs)}"
     if entry.repository in FAMILIES and not entry.added_head:
         for copy in save_copies(entry, directory):
             rows, _, texts = run(copy, photographs)

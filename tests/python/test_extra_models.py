@@ -237,17 +237,14 @@ def test_the_gallery_shows_the_first_model_whatever_the_other_columns_are_called
         ("--also a.b=colors.onnx", "letters, digits"),
         ("--also colors.onnx", "the name of a column and a model"),
         (" ".join(f"--also m{number}=colors.onnx" for number in range(9)), "the limit is 8"),
-        ("--also a=colors.onnx --out rows.csv", ".parquet or .jsonl"),
-        ("--metadata --out rows.csv", ".parquet or .jsonl"),
     ],
 )
 def test_unusable_columns_are_refused_before_the_job(arguments, advice):
     Path("list.csv").write_text("path,id\nphotos/00.png,1\n")
-    out = [] if "--out" in arguments else ["--out", "rows/"]
-    line = ["dlc", "infer", "colors.onnx", "list.csv", *arguments.split(), *out]
+    line = ["dlc", "infer", "colors.onnx", "list.csv", *arguments.split(), "--out", "rows/"]
     ended = subprocess.run(line, capture_output=True, text=True, check=False)
     assert ended.returncode in (1, 2) and advice in ended.stderr
-    assert not Path("rows.csv").exists() and not list(Path().glob("rows/*"))
+    assert not list(Path().glob("rows/*"))
 
 
 def test_a_bundle_survives_its_coordinator_and_continues_its_table(node, monkeypatch):

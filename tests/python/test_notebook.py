@@ -20,6 +20,7 @@ from tiny_models import write_detector
 import dlc
 
 PATHS = [f"photos/{number:02}.png" for number in range(3)]
+RECTANGLE = r'<rect x="(.*?)" y="(.*?)"\s+width="(.*?)"\s+height="(.*?)"'
 SETUP = f"""
 import datasets, dlc, numpy, pandas
 from PIL import Image
@@ -76,7 +77,7 @@ def test_a_notebook_shows_a_bar_and_a_gallery_of_each_kind_of_input():
     assert "classifying" in "".join(output.get("text", "") for output in counted)
     for inputs, outputs in zip(INPUTS, shown):
         html = outputs[-1]["data"]["text/html"]
-        assert colors(html) == re.findall(r">(\w+) \d+ %<", html) == COLORS, inputs
+        assert colors(html) == re.findall(r"<b>(\w+)</b> [\d.]+ %<", html) == COLORS, inputs
 
 
 def test_rows_find_their_images_after_sorting():
@@ -105,13 +106,13 @@ def test_a_damaged_archive_costs_only_its_previews():
     Path("shard.tar").write_text("no archive")
     rows = pa.table({"file": ["shard.tar/0.png", PATHS[0]], "error": [None, None]})
     html = dlc.show(rows).html
-    assert "is damaged" in html and len(pictures(html)) == 1
+    assert "not available" in html and len(pictures(html)) == 1
 
 
 def test_a_gallery_shows_errors_and_true_labels_as_text():
     batch = {"path": [*PATHS[:2], "<hr>.png"], "label": ["red", "<hr>", "blue"]}
     html = dlc.show(dlc.Predictor("colors.onnx", "path")(batch), batch, column="path").html
-    assert re.findall(">true: ([^<]*)", html) == ["&lt;hr&gt;"] and "<hr" not in html
+    assert re.findall(">true: ([^<]*)", html) == ["&#60;hr&#62;"] and "<hr" not in html
     assert "cannot find the file" in html and len(pictures(html)) == 2
 
 
@@ -123,8 +124,8 @@ def test_a_box_is_drawn_around_its_place_in_the_upright_image():
     rows = dlc.infer("models/detector.onnx", ["turned.png"])
     html = dlc.show(rows).html
     (picture,) = pictures(html)
-    assert picture.shape[0] > picture.shape[1] and ">plum 80 %<" in html
-    ys, xs = np.nonzero(picture[..., 0] > 180)
-    expected = np.multiply(rows["boxes"][0][0]["box"].as_py(), picture.shape[0] / 80)
-    drawn = [xs.min(), ys.min(), xs.max(), ys.max()]
-    np.testing.assert_allclose(drawn, expected + [-3, -3, 3, 3], atol=2)
+    assert picture.shape[0] > picture.shape[1] and "<b>plum</b> 80 %<" in html
+    assert 'viewBox="0 0 76 80"' in html
+    x, y, width, height = map(float, re.search(RECTANGLE, html).groups())
+    expected = rows["boxes"][0][0]["box"].as_py()
+    np.testing.assert_allclose([x, y, x + width, y + height], expected, atol=0.02)

@@ -165,6 +165,22 @@ def test_a_table_leads_to_its_model_until_that_changes(monkeypatch):
     assert "has changed" in refusal("embed-text", "parts/a.parquet", "a")
 
 
+def test_a_table_gets_the_labels_of_its_images_and_is_searched_by_text():
+    table = dlc.infer("clip", ["photos/00.png"])
+    options = {"labels": ["ab", "a"], "top": 2}
+    expected = dlc.infer("clip", ["photos/00.png"], **options)
+    pq.write_table(table, "table.parquet")
+    assert dlc.infer("clip", "table.parquet", **options) == expected
+    # Each image is like 9 tokens, of which the start and the end are two.
+    cosines = [dlc.search(table, "A " * words)["cosine"][0].as_py() for words in [7, 8]]
+    assert cosines == pytest.approx([1, 0], abs=1e-4)
+
+    Path("clip/preprocessor_config.json").write_text('{"size": 256, "crop_size": 224}')
+    labelling = ["infer", "clip", "table.parquet", "--labels", "a,b", "--out", "rows.csv"]
+    ended = subprocess.run(["dlc", *labelling], capture_output=True, text=True)
+    assert ended.returncode == 1 and "another preprocessing" in ended.stderr
+
+
 def test_a_hostile_tokenizer_gets_an_error():
     multiply = {"type": "Replace", "pattern": {"String": "a"}, "content": "a" * 1000}
     bomb = describe_tokenizer(normalizer={"type": "Sequence", "normalizers": [multiply] * 5})

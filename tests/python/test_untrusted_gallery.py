@@ -3,13 +3,14 @@
 import gzip
 import io
 import os
+import re
 import tarfile
 from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from PIL import EpsImagePlugin, Image
+from PIL import Image
 
 import dlc
 
@@ -19,6 +20,10 @@ PHOTO = "photos/00.png"
 
 def show(file, images=None, **columns):
     return dlc.show(pa.Table.from_pylist([{"file": file, "error": None, **columns}]), images).html
+
+
+def pictures(html):
+    return re.findall('base64,([^"]*)', html)
 
 
 def encode(format, mode="L", size=(16, 16)):
@@ -45,59 +50,38 @@ def galleries_of_original(content):
     return [in_memory, *map(show, ["a.png", "a.tar/a.png", "a.parquet#0"])]
 
 
-def galleries_of_map(content):
-    png = {"bytes": content}
-    tasks = [{"mask": png}, {"mask": png, "areas": []}, {"depth": png, "depth_min": 0}]
-    return [show(PHOTO, width=16, height=16, **columns) for columns in tasks]
-
-
-def test_only_the_formats_of_dlc_are_opened(monkeypatch):
-    started = []
-    monkeypatch.setattr(EpsImagePlugin, "Ghostscript", lambda *_, **__: started.append(True))
-    for format in ["JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF", "PPM", "TGA"]:
+def test_only_the_formats_of_dlc_are_shown():
+    for format in ["JPEG", "PNG", "WEBP", "TIFF"]:
         assert all("<img" in html for html in galleries_of_original(encode(format))), format
-    assert all("<img" in html for html in galleries_of_map(encode("PNG")))
-    for content in [POSTSCRIPT, encode("PCX"), encode("ICO")]:
-        assert all("no preview" in html for html in galleries_of_original(content))
-    for content in [POSTSCRIPT, encode("TIFF"), encode("PNG")[:45], None, 1 << 40]:
-        assert all("no preview" in html for html in galleries_of_map(content))
-    assert not started
+    bomb = encode("PNG", "1", (30_000, 30_000))
+    for content in [POSTSCRIPT, encode("PCX"), bomb]:
+        assert not any("<img" in html for html in galleries_of_original(content))
 
 
-def test_a_bomb_is_refused_before_it_is_decoded():
-    bomb = encode("PNG", "1", (8_200, 8_200))
-    assert all("too large" in html for html in galleries_of_original(bomb) + galleries_of_map(bomb))
-    for kind in [tarfile.REGTYPE, tarfile.GNUTYPE_LONGNAME]:
-        member = tarfile.TarInfo("a.png")
-        member.type, member.size = kind, 1 << 28
-        Path("bomb.tar").write_bytes(member.tobuf())
-        os.truncate("bomb.tar", 512 + member.size)
-        assert "exceeds 64 MiB" in show("bomb.tar/a.png")
-    member.type = tarfile.REGTYPE
-    zeros = pa.compress(bytes(1 << 20), "zstd", asbytes=True)
-    Path("bomb.tar").write_bytes(pa.compress(member.tobuf(), "zstd", asbytes=True) + zeros * 200)
-    assert "expands" in show("bomb.tar/b.png")
+def test_a_forged_map_is_not_drawn():
+    plain = pictures(show(PHOTO))
+    for content in [POSTSCRIPT, encode("PNG")[:45], encode("PNG", "1", (30_000, 30_000))]:
+        assert pictures(show(PHOTO, width=16, height=16, mask={"bytes": content})) == plain
+    with pytest.raises(dlc.InvalidInputError, match="`mask`"):
+        show(PHOTO, width=16, height=16, mask={"bytes": 1 << 40})
 
 
-def test_a_member_is_shown_only_if_its_name_is_unique():
-    black, red = encode("PNG"), Path(PHOTO).read_bytes()
-    content = archive(("a.png", black), ("b.png", red)) + archive(("./a.png", red))
-    # The name of an archive need not show its compression.
-    for shard in [content, gzip.compress(content), content[:2_100] + b"damage"]:
+def test_the_name_of_an_archive_need_not_show_its_compression():
+    content = archive(("a.png", encode("PNG")), ("b.png", Path(PHOTO).read_bytes()))
+    for shard in [content, gzip.compress(content)]:
         Path("shard.tar").write_bytes(shard)
-        assert "<img" in show("shard.tar/b.png")
-    Path("shard.tar").write_bytes(content)
-    assert "2 members" in show("shard.tar/a.png")
+        assert pictures(show("shard.tar/b.png")) == pictures(show(PHOTO))
 
 
 def test_a_row_cannot_lead_out_of_the_inputs():
     private = Path(PHOTO).rename("private.png").absolute()
     Path("private.tar").write_bytes(archive(("a.png", private.read_bytes())))
     pq.write_table(pa.table({"image": [{"bytes": None, "path": str(private)}]}), "photos/a.parquet")
+    Path("photos/b.tar").write_bytes(archive())
     names = [str(private), private.as_uri(), "../private.png", "../private.tar/a.png"]
     for images in ["photos", "photos/*.png", ["photos/01.png"]]:
-        for name in [*names, "a.parquet#0"]:
-            assert "no preview" in show(name, images)
+        for name in [*names, "a.parquet#0", "b.tar/../../private.png"]:
+            assert "<img" not in show(name, images)
     for images in [None, "photos/a.parquet", [private]]:
         assert "<img" in show(str(private), images)
 

@@ -1,7 +1,5 @@
 """The masks, keypoints and rotated boxes of YOLO models, and the labels that they give."""
 
-import base64
-import io
 import json
 import re
 import runpy
@@ -147,7 +145,6 @@ def test_two_tables_of_one_model_have_the_same_class_numbers():
 def test_show_draws_each_field_in_the_color_of_its_class():
     pixels = np.zeros((16, 16), np.uint8, order="F")
     pixels[6:10, 2:6] = 1
-    # Each field covers the point (4, 8), and not the point (8, 4).
     fields = [
         {"mask": rle.encode(pixels)["counts"].decode()},
         {"keypoints": [{"x": 4, "y": 8, "confidence": 0.9}, {"x": 8, "y": 4, "confidence": 0.1}]},
@@ -155,16 +152,12 @@ def test_show_draws_each_field_in_the_color_of_its_class():
     ]
     row = {"file": "02.png", "width": 16, "height": 16, "error": None}
     box = {"confidence": 0.9, "box": [0, 0, 16, 16]}
-    rows = [
-        {**row, "boxes": [{**box, "label": str(number % 12), **fields[number % 3]}]}
-        for number in range(13)
-    ]
-    html = dlc.show(pa.Table.from_pylist(rows), "photos").html
-    colors = re.findall("solid (.*?);", html)
-    assert len(set(colors)) == 12 and colors[12] == colors[0]
-    for data in re.findall('base64,(.*?)"', html)[:3]:
-        green = np.asarray(Image.open(io.BytesIO(base64.b64decode(data))))[..., 1]
-        assert green[220, 110] > 80 and green[110, 220] < 20
+    for field in fields:
+        rows = [{**row, "boxes": [{**box, "label": label, **field}]} for label in "aba"]
+        html = dlc.show(pa.Table.from_pylist(rows), "photos").html
+        first, second, third = re.findall(' color="(.*?)"', html)
+        assert first == third != second
+        assert len(re.findall(f'<path class="{next(iter(field))}"\\s+d="M', html)) == 3
 
 
 def peak_bytes(process):

@@ -17,6 +17,7 @@ use dlc_util::terminal::notice;
 use serde_json::{Value, json};
 
 use self::table::TableRows;
+pub(crate) use self::table::{DatasetImages, LabelledDataset, find_output};
 use crate::jobs::infer::UsageError;
 use crate::output::report::{ReportFile, StoredJob};
 use crate::{Caller, CommandError, CommandOutput, command_output};
@@ -28,6 +29,8 @@ pub struct EvaluateArguments {
     #[arg(value_name = "TABLE|JOB", value_parser = parse_origin)]
     origin: Origin,
     /// For a table: the dataset that `infer` has read, with the true labels and the images
+    ///
+    /// Without it, a directory is compared with the true labels that its last run has found.
     #[arg(long)]
     dataset: Option<String>,
     /// The dataset's column of images or addresses, as for `infer`

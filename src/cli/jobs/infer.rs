@@ -38,13 +38,14 @@ use serde_json::{Value, json};
 
 use self::prompt::{PromptArguments, PromptUsageError};
 use self::submission::Submission;
+use crate::embeddings::classify;
 use crate::error::{EXIT_BAD_ROWS, EXIT_INTERRUPTED, EXIT_USAGE, Failure};
 use crate::jobs::wait;
 use crate::output::accuracy::add_accuracy;
 use crate::output::precision::Suggestion;
 use crate::output::report::ReportFile;
 use crate::output::summary::{self, Times};
-use crate::output::table_output::{STDOUT, TableOutput, TablePath, is_table_path};
+use crate::output::table_output::{STDOUT, TableOutput, TablePath, WrittenTable, is_table_path};
 use crate::syntax::{arguments, labels};
 use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output};
 
@@ -73,10 +74,10 @@ pub struct InferArguments {
     /// The page shows the accuracy too, if the dataset has true labels.
     #[arg(long, value_name = "PAGE.html", requires = "out", conflicts_with = "detach")]
     #[arg(help_heading = OUTPUT)]
-    report: Option<String>,
+    pub(crate) report: Option<String>,
 
     #[command(flatten)]
-    request: JobRequest,
+    pub(crate) request: JobRequest,
 
     /// Let a list name URLs that begin like this, even at a private address
     ///
@@ -87,7 +88,7 @@ pub struct InferArguments {
     ///
     /// LIST may also be a file NAME.txt with one label per line, which may contain commas.
     #[arg(long, value_name = "LIST", help_heading = ROWS)]
-    labels: Option<String>,
+    pub(crate) labels: Option<String>,
     #[command(flatten)]
     pub(crate) prompt: PromptArguments,
     /// auto, cpu, cuda, cuda:N or webgpu [default: auto]
@@ -216,6 +217,9 @@ pub(crate) fn infer(
     }
     if !arguments.share.is_empty() && caller.node == NodeKind::Lasting {
         return Err(UsageError::ShareOfCluster.into());
+    }
+    if classify::is_requested(client, arguments)? {
+        return classify::run(client, arguments, caller);
     }
     arguments.prompt.check_node(caller.node).map_err(UsageError::from)?;
     let prompt = arguments.prompt()?;
@@ -422,12 +426,9 @@ fn wait_and_write(
     if let Some(report) = report {
         report.write_job(client, job)?;
     }
-    // When the Python package runs the command, the path is a temporary file that means nothing to
-    // the user.
-    let shown_path = written.path.as_deref().filter(|_| !parent::is_program());
     let times = times.with_total_since(caller.started);
     times.add_to(&mut json);
-    let mut text = summary::of_file(&ended, shown_path, &written, times);
+    let mut text = summary::of_file(Some(&ended), &written, times);
     add_accuracy(client, &ended, &mut text, &mut json);
     text += &summary::name_listers(&ended);
     // Nothing shows that the reader of a pipe has kept the rows, so only a file frees them.
@@ -439,9 +440,21 @@ fn wait_and_write(
     {
         text = format!("{text}\n{estimate}");
     }
+    finish_file(written, ended.stats.errors, text, json, caller)
+}
+
+/// Ends a command that has `written` a single table with this number of error rows. `text` and `json`
+/// are its summary.
+pub(crate) fn finish_file(
+    written: WrittenTable,
+    errors: u64,
+    mut text: String,
+    mut json: Value,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
     // Print the summary on standard error if standard output has the rows or is read by Python, or
     // if there are error rows, because the command then returns an error instead of `text`.
-    if shown_path.is_none() || ended.stats.errors > 0 {
+    if written.shown_path().is_none() || errors > 0 {
         notice(&std::mem::take(&mut text));
     }
     if written.path.is_none() {
@@ -449,9 +462,9 @@ fn wait_and_write(
         json = Value::Null;
     }
     let path = written.path.unwrap_or("the table".into());
-    let text = match ended.stats.errors {
+    let text = match errors {
         0 => Ok(text),
-        errors => Err(InferError::TableErrorRows { path, errors, rows: ended.stats.count }.into()),
+        errors => Err(InferError::TableErrorRows { path, errors, rows: written.rows }.into()),
     };
     wait::finish(text, json, caller)
 }

@@ -44,12 +44,14 @@ enum EmbedTextError {
     UnreadableTable(TableModelError),
     #[error(
         "{table} was computed by {model}, which has no text tower: to search by text, compute a \
-         table with a CLIP or SigLIP model, such as google/siglip2-base-patch16-224"
+         table with a CLIP or SigLIP model, such as google/siglip2-base-patch16-224. `dlc search \
+         --like IMAGE` works with any model"
     )]
     NoTextTower { table: String, model: String },
     #[error(
         "{table} was computed by {model}, which is missing or has changed: if the model has \
-         moved, name it instead, as in `dlc embed-text MODEL TEXT`. Otherwise compute a new table"
+         moved, name it, as in `dlc embed-text MODEL TEXT` or `dlc search --model MODEL`. Otherwise \
+         compute a new table"
     )]
     Changed { table: String, model: String },
     #[error("the table {0} does not exist: name a Parquet file, or a directory of parts")]
@@ -87,7 +89,7 @@ impl EmbedTextArguments {
         let embeddings = if dlc_source::is_table(&self.model) {
             embed_for_table(&self.model, texts)?
         } else {
-            dlc_import::embed_texts(&self.model, texts).map_err(ClientError::from)?
+            embed_for_model(&self.model, texts)?
         };
         let mut lines = Vec::new();
         for embedding in &embeddings {
@@ -109,12 +111,23 @@ fn read_input() -> Result<Vec<String>, EmbedTextError> {
     json::parse(&input, JsonKind::Message).map_err(|error| EmbedTextError::Input(error.into()))
 }
 
+/// Embeds `texts` with a model on Hugging Face or in a directory.
+pub(crate) fn embed_for_model(
+    model: &str,
+    texts: &[String],
+) -> Result<Vec<Vec<f32>>, CommandError> {
+    Ok(dlc_import::embed_texts(model, texts).map_err(ClientError::from)?)
+}
+
 /// Embeds `texts` with the model that has computed `table`.
-fn embed_for_table(table: &str, texts: &[String]) -> Result<Vec<Vec<f32>>, CommandError> {
+pub(crate) fn embed_for_table(
+    table: &str,
+    texts: &[String],
+) -> Result<Vec<Vec<f32>>, CommandError> {
     if !is_in_bucket(table) && !Path::new(table).exists() {
         return Err(EmbedTextError::NoTable(table.into()).into());
     }
-    let recorded = dlc_source::model_of_table(table).map_err(|error| match error {
+    let (recorded, _) = dlc_source::model_of_table(table).map_err(|error| match error {
         TableModelError::Unreadable { .. } => EmbedTextError::UnreadableTable(error),
         _ => EmbedTextError::UnclearModel(error),
     })?;

@@ -16,17 +16,36 @@ mod serve;
 use std::io;
 
 use dlc_client::ErrorKind;
+use dlc_client::registry::ModelCopy;
 use dlc_inference::{DeviceError, ModelLoader};
 use dlc_model::backend::{BackendError, Device};
+use dlc_predictor::{Predictor, RowSpec};
+use dlc_protocol::model::precision::Precision;
+use dlc_protocol::outcome::Outcome;
 use dlc_protocol::types::ModelName;
 
 pub use self::pack::PackArguments;
 pub use self::serve::ServeArguments;
+use crate::CommandError;
 use crate::error::Failure;
 
 fn loader(device: Device) -> Result<ModelLoader, PredictorError> {
     let programs = std::env::current_exe()?.with_file_name("");
     Ok(ModelLoader::new(device, &programs)?)
+}
+
+/// Loads `model` on this machine's CPU, and returns the row of one encoded `image`.
+pub(crate) fn predict_one(
+    model: ModelCopy,
+    spec: &RowSpec,
+    image: Vec<u8>,
+) -> Result<Outcome, CommandError> {
+    let name = model.manifest.name.clone();
+    let mut loader = loader(Device::Cpu)?;
+    let loaded = Predictor::load(&mut loader, model.manifest, &model.weights, Precision::Full);
+    let mut predictor = loaded.map_err(|cause| PredictorError::Model(name, cause))?;
+    let mut rows = predictor.predict(&[image], spec).map_err(PredictorError::from)?;
+    Ok(rows.remove(0).outcome)
 }
 
 /// Why the model file of a `dlc.Predictor` cannot be written, or its process cannot compute rows.

@@ -2,7 +2,7 @@
 //!
 //! An ordinary job computes the backbone's embeddings of all images. The client then fits a linear
 //! head to them, which takes seconds, and publishes it with the backbone's weights as the model
-//! NAME.
+//! NAME. If DATASET is a table of embeddings, there is no job.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,18 +17,20 @@ use dlc_evaluation::RowsSummary;
 use dlc_evaluation::linear_probe::{self, Example, Examples, Validation};
 use dlc_evaluation::report::render_probe;
 use dlc_model::postprocess::{OutputRequest, embedding};
+use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::OutputKind;
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::selection::{Format, Selection};
 use dlc_protocol::types::{FileName, JobId, ModelName};
-use dlc_source::{Entry, EntryKind, Labels, ResultTable, Root, Source};
+use dlc_source::{Entry, EntryKind, Labels, ResultTable, Root, SavedTable, Source};
 use dlc_util::terminal::{self, counted, notice};
 use serde_json::{Value, json};
 
+use crate::embeddings::EmbeddingTable;
 use crate::error::Failure;
-use crate::jobs::evaluate::{class_json, mistake_json, text};
+use crate::jobs::evaluate::{LabelledDataset, class_json, mistake_json, text};
 use crate::jobs::infer::UsageError;
 use crate::jobs::infer::dataset::{self, Dataset, LocalDatasetError};
 use crate::jobs::wait;
@@ -41,12 +43,15 @@ use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 #[group(requires = "dataset")]
 pub struct ProbeOptions {
-    /// The model whose embeddings the probe classifies [default: facebook/dinov2-small]
+    /// The model whose embeddings the probe classifies [default: facebook/dinov2-small, or a table's]
     #[arg(long, value_name = "BACKBONE")]
     model: Option<String>,
     /// Also write a page that shows the suspected label errors
     #[arg(long, value_name = "PAGE.html")]
     report: Option<String>,
+    /// For a table of embeddings: the dataset with its true labels, which a single file needs
+    #[arg(long = "dataset", value_name = "DATASET")]
+    labelled_dataset: Option<String>,
     /// The column that has the images or their addresses
     #[arg(long, value_name = "NAME")]
     column: Option<String>,
@@ -80,6 +85,53 @@ pub(crate) fn train_linear_probe(
         NodeKind::Lasting => return Err(UsageError::ShareOfCluster.into()),
     }
     let report = options.report.as_deref().map(ReportFile::open).transpose()?;
+    // With `--column` alone, the table is a list of images.
+    let may_be_table = options.column.is_none() || options.labelled_dataset.is_some();
+    if may_be_table && SavedTable::has_embeddings(dataset) {
+        return train_on_table(client, name, dataset, options, report, caller);
+    }
+    if options.labelled_dataset.is_some() {
+        return Err(TableError::NeedlessDataset(dataset.into()).into());
+    }
+    train_on_images(client, name, dataset, options, report, caller)
+}
+
+fn train_on_table(
+    client: &mut Client,
+    name: &ModelName,
+    table_name: &str,
+    options: &ProbeOptions,
+    report: Option<ReportFile>,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
+    let started = Instant::now();
+    let table = EmbeddingTable::open_finished(table_name)?;
+    options.report.iter().try_for_each(|path| table.check_output(path))?;
+    let list = |dataset| LabelledDataset::list(dataset, options.column.as_deref());
+    let dataset = options.labelled_dataset.as_deref().map(list).transpose()?;
+    let mut expected = BTreeSet::new();
+    let images = table.read_examples(dataset.as_ref(), &mut expected)?;
+    let examples = Examples::new(table_name, images, &expected)?;
+    let backbone = table.backbone(client, name, options.model.as_deref())?;
+    if is_taken(client, name)? {
+        confirm_replacement(name, caller.prompt)?;
+    }
+    let (_, validation) = fit(client, name, table_name, &backbone, &examples)?;
+    let seconds = started.elapsed().as_secs_f64();
+    if let Some(report) = report {
+        report.write(&table.render_probe(name, dataset, &validation)?)?;
+    }
+    describe(name, &examples, &validation, seconds)
+}
+
+fn train_on_images(
+    client: &mut Client,
+    name: &ModelName,
+    dataset: &str,
+    options: &ProbeOptions,
+    report: Option<ReportFile>,
+    caller: &mut Caller,
+) -> Result<CommandOutput, CommandError> {
     let selection = Selection { column: options.column.clone(), ..Selection::default() };
     // The classes that must still have examples once the images are embedded.
     let mut expected = check_local_dataset(dataset, &selection)?;
@@ -99,12 +151,7 @@ pub(crate) fn train_linear_probe(
     // The embeddings are an intermediate result, which would otherwise stay replicated in SDFS.
     files::delete(client, &FileName::for_job_results(job))?;
     let examples = Examples::new(dataset, images, &expected)?;
-    let validation = linear_probe::validate(&examples)?;
-    if let Some(warning) = validation.warning() {
-        notice(&warning);
-    }
-    let head = linear_probe::fit(&examples);
-    let probe = backbone.publish_probe(client, name, dataset, examples.classes.clone(), head)?;
+    let (probe, validation) = fit(client, name, dataset, &backbone, &examples)?;
     let seconds = started.elapsed().as_secs_f64();
     if let Some(report) = report {
         // The report is about the probe, and not about its backbone.
@@ -113,6 +160,23 @@ pub(crate) fn train_linear_probe(
         report.write(&render_probe(&mut job, &RowsSummary::of_job(&summary), &validation))?;
     }
     describe(name, &examples, &validation, seconds)
+}
+
+/// Validates a linear probe, fits it to all `examples`, and publishes it as the model `name`.
+fn fit(
+    client: &mut Client,
+    name: &ModelName,
+    dataset: &str,
+    backbone: &Backbone,
+    examples: &Examples,
+) -> Result<(PublishedModel, Validation), CommandError> {
+    let validation = linear_probe::validate(examples)?;
+    if let Some(warning) = validation.warning() {
+        notice(&warning);
+    }
+    let head = linear_probe::fit(examples);
+    let probe = backbone.publish_probe(client, name, dataset, examples.classes.clone(), head)?;
+    Ok((probe, validation))
 }
 
 /// Refuses a local `dataset` that is unfit for training, before the job, which can take hours.
@@ -289,12 +353,12 @@ fn validation_json(Validation { evaluation, conflicts, suspects, .. }: &Validati
     })
 }
 
-/// The dataset is a table of results.
+/// The dataset is a table of results without embeddings, or should be a table and is not.
 #[derive(Debug, thiserror::Error)]
 enum TableError {
     #[error(
-        "{0} is a table of results, but `train` needs images with their true labels: name the \
-         labelled dataset, such as a directory with one subdirectory per class"
+        "{0} is a table of results, but `train` needs embeddings, or images with their true labels: \
+         name the labelled dataset, such as a directory with one subdirectory per class"
     )]
     NoImages(String),
     #[error(
@@ -303,6 +367,10 @@ enum TableError {
          `confidence`"
     )]
     NoLabels(String),
+    #[error(
+        "--dataset gives a table of embeddings its labels, but {0} is no such table: remove it"
+    )]
+    NeedlessDataset(String),
 }
 
 impl Failure for TableError {

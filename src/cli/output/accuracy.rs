@@ -4,6 +4,7 @@ use dlc_client::{Client, jobs};
 use dlc_evaluation::metrics::describe_accuracy;
 use dlc_evaluation::{RowsSummary, classification};
 use dlc_protocol::client::{JobInfo, JobSummary};
+use dlc_protocol::metrics::accuracy::Accuracy;
 use dlc_protocol::parts::PartsSummary;
 use dlc_util::terminal::notice;
 use serde_json::{Value, json};
@@ -59,7 +60,16 @@ pub(crate) fn add_accuracy(
     text: &mut String,
     json: &mut Value,
 ) {
-    let Score { correct, labelled, has_unknown_classes } = match score(client, ended) {
+    add_score(score(client, ended), text, json);
+}
+
+/// Adds the `accuracy` that a command has counted itself, like [`add_accuracy`].
+pub(crate) fn add_counted_accuracy(accuracy: &Accuracy, text: &mut String, json: &mut Value) {
+    add_score(to_score(Some(accuracy).filter(|accuracy| accuracy.labelled > 0)), text, json);
+}
+
+fn add_score(score: Result<Score, NoScore>, text: &mut String, json: &mut Value) {
+    let Score { correct, labelled, has_unknown_classes } = match score {
         Ok(score) => score,
         Err(cause) => {
             json["accuracy"] = Value::Null;
@@ -90,7 +100,11 @@ fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Result<Sc
 }
 
 fn counted_score(info: &JobInfo) -> Result<Score, NoScore> {
-    let accuracy = info.accuracy.as_ref().ok_or(NoScore::NoLabels)?;
+    to_score(info.accuracy.as_ref())
+}
+
+fn to_score(accuracy: Option<&Accuracy>) -> Result<Score, NoScore> {
+    let accuracy = accuracy.ok_or(NoScore::NoLabels)?;
     accuracy.ratio().ok_or(NoScore::OtherClasses)?;
     Ok(Score {
         correct: accuracy.correct,

@@ -1,10 +1,10 @@
-//! `--report PAGE.html`, of `infer`, `evaluate` and `train`.
+//! `--report PAGE.html`, of `infer`, `evaluate`, `train` and `search`.
 
 use std::io::{Read as _, Write as _};
 
 use dlc_client::{Client, jobs};
 use dlc_evaluation::report::{self, SIGNATURE};
-use dlc_evaluation::{EndedJob, EvaluationError, RowsSummary};
+use dlc_evaluation::{EndedJob, EvaluationError, RowsSummary, Thumbnails};
 use dlc_protocol::results::{ResultSummary, Row, RowImage};
 use dlc_protocol::types::JobId;
 use dlc_util::atomic_file::{AtomicFile, WriteError};
@@ -75,7 +75,9 @@ impl EndedJob for StoredJob<'_> {
         }
         Ok(())
     }
+}
 
+impl Thumbnails for StoredJob<'_> {
     fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
         if self.summary.spec.temporary_dataset().is_some() {
             // The uploaded images were deleted when the job ended, so read the local original.

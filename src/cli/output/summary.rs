@@ -91,18 +91,13 @@ pub(crate) fn format_usage(Usage { input_tokens, output_tokens, .. }: Usage) -> 
     format!("{} input and {} output tokens", format(input_tokens), format(output_tokens))
 }
 
-/// Summarizes the table of the job `ended`, which the command has written itself: to the file
-/// `path`, or to a stream if `path` is `None`.
-pub(crate) fn of_file(
-    ended: &JobSummary,
-    path: Option<&str>,
-    written: &WrittenTable,
-    times: Times,
-) -> String {
+/// Summarizes a table that the command has written itself. The rows are those of the job `ended`, if
+/// the command has had a job.
+pub(crate) fn of_file(ended: Option<&JobSummary>, written: &WrittenTable, times: Times) -> String {
     let rows = counted(written.rows, "row");
-    let pace = times.describe(written.rows) + &describe_tokens(ended);
+    let pace = times.describe(written.rows) + &ended.map(describe_tokens).unwrap_or_default();
     let size = format_bytes(written.bytes);
-    match path {
+    match written.shown_path() {
         Some(path) => format!("wrote {rows} to {path} {pace}, {size}"),
         None => format!("computed {rows} {pace}, {size}"),
     }

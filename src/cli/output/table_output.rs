@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 
 use dlc_client::jobs::JobResults;
 use dlc_client::{ClientError, ErrorKind};
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::results::Row;
 use dlc_table::{Schema, TableFormat, TableLayout, TableWriter};
 use dlc_util::atomic_file::{AtomicFile, WriteError};
 use dlc_util::signals::Interruptible;
-use dlc_util::{links, progress};
+use dlc_util::{links, parent, progress};
 
 use crate::error::Failure;
 use crate::output::output_file::{self, Origin};
@@ -155,9 +157,34 @@ impl TableOutput {
         JobResults { summary, mut rows }: JobResults,
         caller: &mut Caller,
     ) -> Result<WrittenTable, CommandError> {
-        let interruptible = Interruptible::begin();
         // The types of the kept columns are known only once the job has ended.
-        let layout = TableLayout::new(self.format, rows.table_schema()?)?;
+        let mut table = self.begin(rows.table_schema()?, &rows.model, caller)?;
+        let bar = progress::files(summary.rows, "writing");
+        for row in bar.wrap_iter(&mut rows) {
+            table.write_row(&row?)?;
+        }
+        let written = table.finish(|writer| {
+            writer.record_labels(&summary.labels);
+            writer.record_options(&summary.spec.output);
+            writer.record_model(rows.model_record(&summary.spec));
+            writer.describe_coverage(summary.skipped, summary.is_complete);
+        });
+        bar.finish_and_clear();
+        written
+    }
+
+    /// Begins a table with the rows of `model`.
+    ///
+    /// # Errors
+    /// The format cannot hold the columns, or the file cannot be created.
+    pub(crate) fn begin<'a>(
+        self,
+        schema: Schema,
+        model: &ModelKey,
+        caller: &'a mut Caller,
+    ) -> Result<OpenTable<'a>, CommandError> {
+        let interruptible = Interruptible::begin();
+        let layout = TableLayout::new(self.format, schema)?;
         let file = match &self.destination {
             Destination::File(target) => std::path::absolute(target.path()).ok(),
             Destination::Stdout | Destination::Pipe { .. } => None,
@@ -168,21 +195,34 @@ impl TableOutput {
             Destination::File(target) => Sink::File { file: target.create()?, target },
         };
         let sink = MeasuredSink { sink, bytes: 0, footer_bytes: 0 };
-        let mut table = TableWriter::new(sink, layout, &rows.model);
-        let bar = progress::files(summary.rows, "writing");
-        for row in bar.wrap_iter(&mut rows) {
-            interruptible.check().map_err(ClientError::from)?;
-            table.write_row(&row?).map_err(unwrap_error)?;
-        }
-        table.record_labels(&summary.labels);
-        table.record_threshold(summary.spec.output.threshold);
-        table.record_model(rows.model_record(&summary.spec));
-        table.describe_coverage(summary.skipped, summary.is_complete);
-        let rows = table.row_count();
-        let MeasuredSink { sink, bytes, footer_bytes } = table.finish().map_err(unwrap_error)?;
-        let path = sink.commit()?;
-        bar.finish_and_clear();
-        Ok(WrittenTable { path, file, rows, bytes, footer_bytes })
+        Ok(OpenTable { writer: TableWriter::new(sink, layout, model), file, interruptible })
+    }
+}
+
+/// A table that is being written. If it is dropped, an earlier file stays in place.
+pub(crate) struct OpenTable<'a> {
+    writer: TableWriter<MeasuredSink<'a>>,
+    file: Option<PathBuf>,
+    interruptible: Interruptible,
+}
+
+impl<'a> OpenTable<'a> {
+    /// Appends a row, unless the user has interrupted the command.
+    pub(crate) fn write_row(&mut self, row: &Row) -> Result<(), CommandError> {
+        self.interruptible.check().map_err(ClientError::from)?;
+        self.writer.write_row(row).map_err(unwrap_error)
+    }
+
+    /// Lets `annotate` add the metadata, and completes the table.
+    pub(crate) fn finish(
+        mut self,
+        annotate: impl FnOnce(&mut TableWriter<MeasuredSink<'a>>),
+    ) -> Result<WrittenTable, CommandError> {
+        annotate(&mut self.writer);
+        let rows = self.writer.row_count();
+        let MeasuredSink { sink, bytes, footer_bytes } =
+            self.writer.finish().map_err(unwrap_error)?;
+        Ok(WrittenTable { path: sink.commit()?, file: self.file, rows, bytes, footer_bytes })
     }
 }
 
@@ -224,7 +264,7 @@ impl Sink<'_> {
 }
 
 /// Measures what is written to a [`Sink`]. Its I/O errors wrap a [`CommandError`].
-struct MeasuredSink<'a> {
+pub(crate) struct MeasuredSink<'a> {
     sink: Sink<'a>,
     bytes: u64,
     footer_bytes: u64,
@@ -262,6 +302,14 @@ pub(crate) struct WrittenTable {
     pub(crate) bytes: u64,
     /// The size of the Parquet footer, which `bytes` includes. 0 for other formats.
     pub(crate) footer_bytes: u64,
+}
+
+impl WrittenTable {
+    /// Returns the path to show to the user. When the Python package runs the command, the path is a
+    /// temporary file that means nothing to them.
+    pub(crate) fn shown_path(&self) -> Option<&str> {
+        self.path.as_deref().filter(|_| !parent::is_program())
+    }
 }
 
 /// The encoder of a table failed.

@@ -51,6 +51,9 @@ pub struct JobRequest {
     /// .txt, .csv, .tsv, .jsonl or .parquet file, or - for standard input. Archives and lists may
     /// be compressed with gzip or zstd.
     ///
+    /// With --labels or a model from `train`, DATASET may be a table of that model's embeddings. No
+    /// image is then read.
+    ///
     /// On a cluster, DATASET may also be a name from `upload_data`, where cat.jpg means the files
     /// cat*.jpg. If the cluster cannot read your images, dlc uploads them first. The limit is 1 GB.
     #[arg(value_parser = parse_dataset)]
@@ -136,8 +139,7 @@ pub struct RowOptions {
     /// Also run MODEL, and add its results as the column NAME
     ///
     /// Repeat the option for up to eight models. Each image is still read once. These models run
-    /// with their default tasks, because the other options belong to the first model. The table
-    /// must be Parquet or JSON Lines.
+    /// with their default tasks, because the other options belong to the first model.
     #[arg(long, value_name = "NAME=MODEL", value_parser = parse_extra_model, help_heading = ROWS)]
     #[serde(deserialize_with = "deserialize_extra_models")]
     #[schemars(description = "Further published models, by the names of their struct columns.")]

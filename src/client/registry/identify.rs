@@ -35,7 +35,7 @@ pub fn identify(
 
 /// Returns what parts record about a model in the cluster, which has this `manifest`. Of a
 /// composite model, they record only the first model.
-pub(crate) fn describe_first(published: &PublishedModel, manifest: &Manifest) -> ModelRecord {
+pub fn describe_first(published: &PublishedModel, manifest: &Manifest) -> ModelRecord {
     let identity = identity::digest_of_first(manifest, published.weights.blob.digest);
     let (name, origin) = match &manifest.bundle {
         Some(bundle) => (bundle.first_name.as_str(), &bundle.first_origin),

@@ -49,15 +49,7 @@ pub fn find_backbone(
         }
         found => found?,
     };
-    // Checked last, because publishing the backbone may have taken the name.
-    let is_conflict = |entry: &PublishedModel| {
-        entry.model.name == *name && !matches!(entry.model.origin, ModelOrigin::LinearProbe { .. })
-    };
-    if super::published(client)?.iter().any(is_conflict) {
-        return Err(LinearProbeError::NameTaken(name.clone()).into());
-    }
-    let manifest = super::read_manifest(client, &found)?;
-    Ok(Backbone { published: found, input: manifest.input.clone(), manifest })
+    Backbone::new(client, name, found)
 }
 
 /// Resolves the model `name`, and checks that it can produce embeddings.
@@ -88,6 +80,27 @@ pub fn is_taken(client: &mut Client, name: &ModelName) -> Result<bool, ClientErr
 }
 
 impl Backbone {
+    /// Makes `published` the backbone of a new linear probe `name`, with its own preprocessing.
+    ///
+    /// # Errors
+    /// A model that is not a linear probe has this name, or a request fails.
+    pub fn new(
+        client: &mut Client,
+        name: &ModelName,
+        published: PublishedModel,
+    ) -> Result<Backbone, ClientError> {
+        // Publishing the backbone may have taken the name, so it cannot be checked earlier.
+        let is_conflict = |entry: &PublishedModel| {
+            entry.model.name == *name
+                && !matches!(entry.model.origin, ModelOrigin::LinearProbe { .. })
+        };
+        if super::published(client)?.iter().any(is_conflict) {
+            return Err(LinearProbeError::NameTaken(name.clone()).into());
+        }
+        let manifest = super::read_manifest(client, &published)?;
+        Ok(Backbone { published, input: manifest.input.clone(), manifest })
+    }
+
     /// Replaces a crop by stretching the whole image to the backbone's size. A preprocessing that
     /// pads, stretches, or has no fixed size stays as it is.
     pub fn remove_crop(&mut self) {

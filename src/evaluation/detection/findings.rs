@@ -138,6 +138,13 @@ fn describe(tally: &Tally, effect: &str, noun: &str, cause: &str) -> Option<Stri
 
 fn label_warnings(summary: &RowsSummary, comparison: &Comparison) -> Vec<String> {
     let mut warnings = Vec::new();
+    if !summary.output.classes.is_empty() {
+        let kept = Vec::from_iter(summary.output.classes.iter().map(String::as_str));
+        warnings.push(format!(
+            "--classes has kept only {}, so the AP of any other class is 0, and lowers the mAP.",
+            list_labels(&kept, &[])
+        ));
+    }
     let unknown = unknown_labels(summary, comparison);
     if !unknown.is_empty() {
         warnings.push(format!(

@@ -3,7 +3,7 @@
 use askama::Template;
 use dlc_util::progress;
 
-use crate::job::EndedJob;
+use crate::job::Thumbnails;
 use crate::summary::RowsSummary;
 use crate::tile::{Figure, Palette, Size, Thumbnail, Tile};
 
@@ -27,13 +27,13 @@ pub(super) fn render(report: &impl Template) -> String {
 }
 
 /// Reads the thumbnail of each tile, and draws the tiles.
-pub(super) fn draw(job: &mut impl EndedJob, tiles: &[Tile], size: Size) -> Vec<Figure> {
+pub(super) fn draw(images: &mut impl Thumbnails, tiles: &[Tile], size: Size) -> Vec<Figure> {
     // The longer side of a thumbnail, in pixels.
     let side = match size {
         Size::Small => 256,
         Size::Large => 640,
     };
-    let mut thumbnail_of = |tile: &Tile| match job.thumbnail(tile.image(), side) {
+    let mut thumbnail_of = |tile: &Tile| match images.thumbnail(tile.image(), side) {
         Some(jpeg) => Thumbnail::Jpeg(tile.paint(jpeg)),
         None => Thumbnail::Missing,
     };

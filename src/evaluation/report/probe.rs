@@ -5,7 +5,7 @@ use dlc_util::terminal::counted;
 
 use super::labels::LabelSections;
 use super::page::{self, Head};
-use crate::job::EndedJob;
+use crate::job::Thumbnails;
 use crate::linear_probe::Validation;
 use crate::metrics::Mistake;
 use crate::summary::RowsSummary;
@@ -27,10 +27,9 @@ struct ProbeReport<'a> {
     labels: LabelSections<'a>,
 }
 
-/// Renders the report of a linear probe. `job` has computed the embeddings, and only its images are
-/// read. The title names the model and the dataset of `summary`.
+/// Renders the report of a linear probe. The title names the model and the dataset of `summary`.
 pub fn render_probe(
-    job: &mut impl EndedJob,
+    images: &mut impl Thumbnails,
     summary: &RowsSummary,
     validation: &Validation,
 ) -> String {
@@ -41,16 +40,16 @@ pub fn render_probe(
     page::render(&ProbeReport {
         head: Head { summary, headline, remarks: Vec::new(), warnings },
         validation,
-        conflicts: page::draw(job, &conflicts, Size::Small),
-        suspects: draw(job, &validation.suspects, SUSPECTS_MAX),
-        other_mistakes: draw(job, &validation.other_mistakes, MISTAKES_MAX),
+        conflicts: page::draw(images, &conflicts, Size::Small),
+        suspects: draw(images, &validation.suspects, SUSPECTS_MAX),
+        other_mistakes: draw(images, &validation.other_mistakes, MISTAKES_MAX),
         labels: LabelSections::without_mistakes(&validation.evaluation),
     })
 }
 
-fn draw(job: &mut impl EndedJob, mistakes: &[Mistake], count_max: usize) -> Vec<Figure> {
+fn draw(images: &mut impl Thumbnails, mistakes: &[Mistake], count_max: usize) -> Vec<Figure> {
     let tiles = Vec::from_iter(mistakes.iter().take(count_max).map(Tile::of_disagreement));
-    page::draw(job, &tiles, Size::Small)
+    page::draw(images, &tiles, Size::Small)
 }
 
 /// Says how many of the `mistakes` the `figures` show.

@@ -119,6 +119,7 @@ impl Figure {
                 figure.lines = lines.clone();
             }
         }
+        figure.lines.extend(tile.values.iter().cloned());
         for neighbor in &tile.neighbors {
             figure.neighbors.push(Figure::new(neighbor, thumbnail_of, size, palette));
         }

@@ -115,6 +115,7 @@ impl NeighborSearch {
         Vec::from_iter(pairs.into_iter().map(|pair| Tile {
             image: self.images[pair.earlier].clone(),
             content: Content::Values(Vec::new()),
+            values: Vec::new(),
             neighbors: vec![self.neighbor(pair.later, pair.similarity)],
         }))
     }

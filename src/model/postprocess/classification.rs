@@ -10,7 +10,6 @@ use dlc_protocol::model::OutputKind;
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::results::Row;
 use dlc_table::{Column, ColumnType, Floats, Record, Schema, Value};
-use ndarray::Array2;
 use serde::{Deserialize, Serialize};
 
 use super::budget::Budget;
@@ -22,7 +21,7 @@ use super::{
 use crate::linear::LinearHead;
 use crate::manifest::{Activation, Manifest, Output, Role, check_label};
 use crate::tensor::NamedTensors;
-use crate::vector::{normalize, top_k};
+use crate::vector::top_k;
 
 /// The usual value of `--top`, as in top-5 accuracy.
 pub const USUAL_TOP: u32 = 5;
@@ -109,36 +108,27 @@ impl<'a> Classification<'a> {
     fn rows_from_embeddings(
         &self,
         head: &LinearHead,
-        tensors: &[NamedTensors],
+        embeddings: Vec<Result<Vec<f32>, Outcome>>,
         stop: &StopSignal,
     ) -> Vec<Outcome> {
-        let extract = |image| self.embedding.extract(image, &mut Budget::new(stop));
-        let embeddings = Vec::from_iter(tensors.iter().map(extract));
-        let expected = head.weights.ncols();
-        // The matrix has one row per image. If an embedding is unusable, its logits are ignored.
-        let mut matrix = Array2::zeros((embeddings.len(), expected));
-        for (mut row, embedding) in matrix.outer_iter_mut().zip(&embeddings) {
-            let row = row.as_slice_mut().expect("the matrix is row-major");
-            row.iter_mut().zip(embedding.iter().flatten()).for_each(|(slot, value)| *slot = *value);
-            normalize(row);
-        }
-        let logits = head.logits(&matrix);
+        let vectors = embeddings.iter().map(|embedding| embedding.as_deref().unwrap_or_default());
+        let logits = head.apply(&Vec::from_iter(vectors));
         let text_encoder = self.manifest.text_encoder.as_ref();
         let activation = text_encoder.map_or(Activation::Softmax, |encoder| encoder.activation);
         let activation = self.activation_for_task(activation, head.biases.len());
-        let outcomes =
-            embeddings.into_iter().zip(logits.outer_iter()).map(|(embedding, logits)| {
-                let embedding = embedding?;
-                if embedding.len() != expected {
-                    return Err(OutputError::Dimensions { actual: embedding.len(), expected });
-                }
-                let mut confidences = logits.to_vec();
-                activation.apply(&mut confidences);
-                // Errors name the linear head by its key in the manifest, `layer`.
-                let ranking = self.rank("layer", &confidences, &mut Budget::new(stop))?;
-                Ok(row(self.spec, ranking, Some(self.embedding.to_value(embedding))))
-            });
-        outcomes.map(|outcome| outcome.unwrap_or_else(Outcome::from)).collect()
+        let outcomes = embeddings.into_iter().zip(logits).map(|(embedding, logits)| {
+            let embedding = embedding?;
+            let Some(mut confidences) = logits else {
+                let expected = head.weights.ncols();
+                return Err(OutputError::Dimensions { actual: embedding.len(), expected }.into());
+            };
+            activation.apply(&mut confidences);
+            // Errors name the linear head by its key in the manifest, `layer`.
+            let ranking = self.rank("layer", &confidences, &mut Budget::new(stop))?;
+            let embedding = self.spec.has_embedding.then(|| self.embedding.to_value(embedding));
+            Ok(row(self.spec, ranking, embedding))
+        });
+        outcomes.map(|outcome| outcome.unwrap_or_else(|error| error)).collect()
     }
 
     fn row_from_scores(
@@ -231,12 +221,28 @@ impl Postprocessor for Classification<'_> {
 
     fn rows(&self, tensors: Vec<NamedTensors>, _: &[Geometry], stop: &StopSignal) -> Vec<Outcome> {
         if let Some(head) = self.head {
-            return self.rows_from_embeddings(head, &tensors, stop);
+            let extract = |image| Ok(self.embedding.extract(image, &mut Budget::new(stop))?);
+            return self.rows_from_embeddings(head, tensors.iter().map(extract).collect(), stop);
         }
         let rows =
             tensors.iter().map(|tensors| self.row_from_scores(tensors, &mut Budget::new(stop)));
         rows.map(|row| row.unwrap_or_else(Outcome::from)).collect()
     }
+}
+
+/// Returns the rows that a job would give for images with these `embeddings`. An error stays as it is.
+///
+/// # Panics
+/// If neither `labels` nor `manifest` has a linear head.
+pub fn classify_embeddings(
+    spec: &OutputSpec,
+    manifest: &Manifest,
+    labels: Option<&LabelSet>,
+    embeddings: Vec<Result<Vec<f32>, Outcome>>,
+) -> Vec<Outcome> {
+    let classifier = Classification::new(spec, manifest, labels);
+    let head = classifier.head.expect("only a linear head takes embeddings");
+    classifier.rows_from_embeddings(head, embeddings, &StopSignal::default())
 }
 
 /// Encodes a classifier's row from a `ranking` (best first) and an embedding, with the columns that

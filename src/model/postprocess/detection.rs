@@ -93,10 +93,11 @@ pub(super) fn schema(field: Option<BoxField>, crop: Option<Schema>) -> Schema {
     ];
     fields.extend(field.map(|field| (field.name().into(), detail::field_type(field))));
     fields.extend(crop.map(|crop| ("crop".into(), crops::field_type(crop))));
+    let boxes = Column::new("boxes", 2, ColumnType::list(ColumnType::Struct(fields)));
     Schema::new(vec![
         Column::new("width", 0, ColumnType::Integer),
         Column::new("height", 1, ColumnType::Integer),
-        Column::new("boxes", 2, ColumnType::list(ColumnType::Struct(fields))),
+        Column { has_boxes: true, ..boxes },
     ])
 }
 
@@ -130,11 +131,20 @@ fn of_record(record: &Record) -> Option<Detections> {
 pub(super) struct Decoder<'a> {
     manifest: &'a Manifest,
     threshold: f32,
+    /// See [`OutputSpec::classes`].
+    classes: &'a [String],
 }
 
 impl<'a> Decoder<'a> {
-    pub(super) fn new(spec: &OutputSpec, manifest: &'a Manifest) -> Decoder<'a> {
-        Decoder { manifest, threshold: spec.threshold.unwrap_or(DEFAULT_THRESHOLD) }
+    pub(super) fn new(spec: &'a OutputSpec, manifest: &'a Manifest) -> Decoder<'a> {
+        let threshold = spec.threshold.unwrap_or(DEFAULT_THRESHOLD);
+        Decoder { manifest, threshold, classes: &spec.classes }
+    }
+
+    fn keeps(&self, class: usize) -> bool {
+        // A class without a label is kept, so that its image gets an error row.
+        let is_wanted = |label| self.classes.binary_search(&label).is_ok();
+        self.classes.is_empty() || label_of(&self.manifest.labels, class).map_or(true, is_wanted)
     }
 
     fn decode(
@@ -149,7 +159,9 @@ impl<'a> Decoder<'a> {
         let unit_square = unit_square(&plan, &detector);
         let outputs = Outputs { tensors, manifest: self.manifest, detector, unit_square };
         let proposals = outputs.decode(self.threshold, budget)?;
-        let selected = suppression::select(&proposals, &detector, budget)?;
+        let mut selected = suppression::select(&proposals, &detector, budget)?;
+        // This follows the suppression, so that `--classes` only removes boxes, and adds none.
+        selected.retain(|candidate| self.keeps(candidate.class));
         budget.reserve(selected.len(), LABELED_ITEM_BYTES)?;
 
         let mut boxes = Vec::new();

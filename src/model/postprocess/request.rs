@@ -1,5 +1,6 @@
 //! Checks what a user asks of a model, and turns it into an [`OutputSpec`].
 
+use std::collections::BTreeSet;
 use std::num::NonZero;
 
 use dlc_image::Plan;
@@ -59,7 +60,7 @@ pub struct OutputRequest {
     /// Add each image's size, format, SHA-256, time and position
     ///
     /// These values are the fields of the column `metadata`. The time and the position come from
-    /// EXIF. The table must be Parquet or JSON Lines.
+    /// EXIF.
     #[arg(long, help_heading = ROWS)]
     pub metadata: bool,
     /// Use the model's output tensor of this name
@@ -75,6 +76,10 @@ pub struct OutputRequest {
     /// matting and depth always decode at full scale.
     #[arg(long, help_heading = ROWS, hide_short_help = true)]
     pub full_decode: bool,
+    /// Keep only the boxes of these classes: person,car
+    #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = DETECTORS)]
+    #[schemars(description = "Keep only the boxes of these classes.")]
+    pub classes: Vec<String>,
     /// Also detect on tiles of SIZE x SIZE pixels
     ///
     /// The boxes of the tiles and of the whole image are merged.
@@ -116,6 +121,7 @@ impl OutputRequest {
         let detector = OutputRequest {
             task: second.task.take_if(|task| *task == OutputKind::Detection),
             threshold: second.threshold.take(),
+            classes: std::mem::take(&mut second.classes),
             tile: second.tile.take(),
             overlap: second.overlap.take(),
             full_decode: self.full_decode,
@@ -177,6 +183,14 @@ pub enum RequestError {
          whole image, or pads it"
     )]
     Cropped(OutputKind),
+    /// `--classes` names a class that the detector lacks.
+    #[error("has no class {name:?}: did you mean {nearest:?}? `models show` lists its classes")]
+    UnknownClass {
+        /// The requested name.
+        name: String,
+        /// The detector's class whose name is most similar.
+        nearest: String,
+    },
     /// The tile size is zero or missing, or the overlap is out of range.
     #[error("needs a --tile of at least 1 pixel, and an --overlap from 0 to below 1")]
     Tiling,
@@ -293,10 +307,11 @@ pub fn resolve_for_extra(manifest: &Manifest) -> Result<OutputSpec, RequestError
 fn resolve_first(request: &OutputRequest, manifest: &Manifest) -> Result<OutputSpec, RequestError> {
     let Some(second) = &manifest.each_box else { return resolve_single(request, manifest) };
     let [for_detector, for_second] = request.split();
-    let OutputSpec { kind, threshold, tiling, box_field, .. } =
+    let OutputSpec { kind, threshold, tiling, box_field, classes, .. } =
         resolve_single(&for_detector, manifest)?;
     let crops = resolve_for_crops(&for_second, &second.manifest)?;
-    Ok(OutputSpec { kind, threshold, tiling, box_field, each_box: Some(crops.kind), ..crops })
+    let each_box = Some(crops.kind);
+    Ok(OutputSpec { kind, threshold, tiling, box_field, classes, each_box, ..crops })
 }
 
 /// Returns the output specification of the model that `--each-box` runs on each box.
@@ -333,6 +348,7 @@ fn resolve_single(
         metadata: _,
         ref output,
         full_decode,
+        ref classes,
         tile,
         overlap,
     } = *request;
@@ -366,6 +382,7 @@ fn resolve_single(
         OutputKind::Embedding | OutputKind::Answer => {}
         OutputKind::Detection => {
             spec.threshold = threshold.or(Some(DEFAULT_THRESHOLD));
+            spec.classes = choose_classes(classes, &manifest.labels)?;
             spec.box_field = choose_box_field(request, manifest)?;
         }
         OutputKind::Segmentation | OutputKind::Matting | OutputKind::Depth => {
@@ -385,6 +402,24 @@ fn resolve_single(
     }
     spec.outputs = selected.into_iter().map(to_column).collect();
     Ok(spec)
+}
+
+/// Returns the value of [`OutputSpec::classes`] for a detector with these `labels`.
+fn choose_classes(names: &[String], labels: &[String]) -> Result<Vec<String>, RequestError> {
+    let mut classes = BTreeSet::new();
+    for name in names.iter().map(|name| name.trim()) {
+        // A detector without labels gives the numbers of its classes.
+        let number = name.parse::<u32>().unwrap_or(0).to_string();
+        let distance = |label: &&String| {
+            (strsim::osa_distance(&name.to_lowercase(), &label.to_lowercase()), *label != name)
+        };
+        let nearest = labels.iter().min_by_key(distance).unwrap_or(&number);
+        if nearest != name {
+            return Err(RequestError::UnknownClass { name: name.into(), nearest: nearest.clone() });
+        }
+        classes.insert(name.to_string());
+    }
+    Ok(classes.into_iter().collect())
 }
 
 fn choose_box_field(
@@ -437,6 +472,7 @@ fn check_options(request: &OutputRequest, task: OutputKind) -> Result<(), Reques
         ("--embeddings", request.embeddings, has_embedding),
         ("--normalize without embeddings", request.normalize, has_embedding),
         ("--output", !request.output.is_empty(), task != Detection),
+        ("--classes", !request.classes.is_empty(), task == Detection),
         ("--tile", request.tile.is_some(), task == Detection),
         ("a second --output", request.output.len() > 1, task == Raw),
     ];

@@ -62,6 +62,8 @@ impl Reference {
             spec.output.top = Some(LABELS_MAX as u32);
             spec.output.threshold = None;
         } else if kind == OutputKind::Detection {
+            // Most images may lack the classes of `--classes`, and would then show nothing.
+            spec.output.classes.clear();
             let confident = spec.output.threshold?.clamp(CONFIDENT_MIN, DEFAULT_THRESHOLD);
             let best_candidates = BEST_CANDIDATE_SHARE * best_confidence(spec.clone(), make_row)?;
             spec.output.threshold = Some(COUNTERPART_SHARE * confident.min(best_candidates));

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use crate::membership::{DATAGRAM_PAYLOAD_MAX, Datagram};
 
 /// The version of the wire protocol. Increment it whenever a message format changes.
-pub const PROTOCOL_VERSION: u8 = 71;
+pub const PROTOCOL_VERSION: u8 = 72;
 /// Maximum payload of a frame, in bytes. A larger frame closes the connection.
 pub const FRAME_MAX: usize = 16 << 20;
 /// Maximum size of a value for [`decode_large`], in bytes.

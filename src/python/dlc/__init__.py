@@ -36,6 +36,7 @@ from ._model import Model
 from ._options import Options
 from ._parts import open_table
 from ._predictor import Predictor
+from ._search import search
 from ._summary import Summary
 from ._texts import embed_text
 
@@ -66,5 +67,6 @@ __all__ = [
     "infer",
     "infer_batches",
     "open_table",
+    "search",
     "show",
 ]

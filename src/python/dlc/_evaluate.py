@@ -55,7 +55,7 @@ def evaluate(
     """
     with _temporary.directory() as directory, ExitStack() as stack:
         scratch = Path(directory)
-        name = _name(table, scratch)
+        name = table_argument(table, scratch)
         arguments = ["evaluate", name, *path_arguments(annotations=annotations, report=report)]
         stdin = None
         is_matched_by_position = False
@@ -106,7 +106,7 @@ def _backdate(directory: Path) -> None:
         os.utime(file, (0, 0))
 
 
-def _name(table: Any, scratch: Path) -> str:
+def table_argument(table: Any, scratch: Path) -> str:
     """Returns the argument TABLE. A table in memory becomes a file."""
     if isinstance(table, (str, os.PathLike)):
         name = str(os.path.expanduser(table))

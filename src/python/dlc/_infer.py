@@ -75,7 +75,8 @@ def infer(
             `s3://` address. Or a list of shards or directories. Or a list of paths, addresses,
             encoded images, Pillow images or arrays of pixels, or a column of them in an Arrow,
             pandas or Polars table or a Hugging Face `Dataset`. Their rows keep the order of the
-            inputs, and a cell that cannot be used gets an error row.
+            inputs, and a cell that cannot be used gets an error row. With `labels`, or a model from
+            `dlc train`, `inputs` may be the path of a table of that model's embeddings.
         out: A `.parquet`, `.csv` or `.jsonl` file for the rows. Or a directory or an `s3://`
             prefix for Parquet files, in which case only the inputs that it lacks are computed.
             With `out`, the result is a `Summary`.

@@ -36,6 +36,8 @@ class RowOptions(TypedDict, total=False):
     full_decode: bool
     # "half" allows bfloat16 where it is faster, and where a sample of the rows agrees.
     precision: Literal["full", "half"]
+    # Keep only the boxes of these classes.
+    classes: str | Sequence[str]
     # Run a detector on tiles with this side in pixels, which overlap by this fraction of a side.
     tile: int
     overlap: float
@@ -129,7 +131,7 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
             arguments.append(f"--schema={_schema_argument(value, scratch)}")
         elif name == "request" and not isinstance(value, str):
             arguments.append(f"--request={json.dumps(dict(value))}")
-        elif name in ("output", "keep", "share", "allow_change"):
+        elif name in ("output", "classes", "keep", "share", "allow_change"):
             arguments += [f"{flag}={item}" for item in as_list(value)]
         else:
             arguments.append(f"{flag}={value}")

@@ -1,7 +1,7 @@
 """Finds the image of a row among the inputs of its job.
 
-The rows are untrusted, so only regular files on this machine are opened for them. If the caller has
-named the job's inputs, the files must also be among those.
+The rows are untrusted, so they may name only regular files on this machine. If the caller has named
+the job's inputs, the files must also be among those.
 """
 
 from __future__ import annotations
@@ -9,25 +9,37 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Callable, Dict, Sequence, Union
+from typing import TYPE_CHECKING, Any, Callable, Dict, NamedTuple, Sequence, Union
 
 from ._addresses import local_file, redact
-from ._archives import Archive
 from ._batches import Batch, to_batch
-from ._cells import Cell, Unusable, locate, to_cell
+from ._cells import Cell, Unusable, locate
 from ._errors import InvalidInputError
 from ._shards import to_glob
-from ._tables import check_columns, find_column, find_images_in_memory, has_images, is_text
+from ._tables import check_columns, find_column, find_images_in_memory, is_text
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-# Takes a row and its position, and returns an encoded image or its regular file. It raises an
-# exception if there is no such image.
-ImageFinder = Callable[[Dict[str, Any], int], Union[Path, bytes]]
+
+class Location(NamedTuple):
+    """Where the program finds an image. `src/cli/gallery.rs` reads this."""
+
+    # "file", "member" of a tar archive, or "row" of a Parquet file.
+    kind: str
+    path: str
+
+    @staticmethod
+    def of_file(file: Path) -> Location:
+        return Location("file", os.path.realpath(file))
+
+
+# Takes a row and its position, and returns an encoded image or its location. It raises an exception
+# if there is no such image.
+ImageFinder = Callable[[Dict[str, Any], int], Union[Location, bytes]]
 
 # A row names an image in a shard as `FILE#ROW`, `FILE#ROW.ELEMENT` or `ARCHIVE/MEMBER`.
-_IN_PARQUET = re.compile(r"(.*)#(\d+)(?:\.(\d+))?")
+_IN_PARQUET = re.compile(r"(.*)#(\d+(?:\.\d+)?)")
 _IN_ARCHIVE = re.compile(r"(.*?\.(?:tar|tgz|tzst)(?:\.(?:gz|gzip|zst|zstd))?)[/#](.+)", re.I)
 # The extensions of list files, whose entries may name files in any directory.
 _LIST = re.compile(r"\.(parquet|parq|pq|csv|tsv|jsonl?|ndjson|txt)(\.\w+)?$", re.I)
@@ -35,7 +47,6 @@ _LIST = re.compile(r"\.(parquet|parq|pq|csv|tsv|jsonl?|ndjson|txt)(\.\w+)?$", re
 _NUMBERED = re.compile(r"\d{9}\.jpg")
 # Columns of the results. An input column with such a name may be copied as `input_NAME`.
 _RESULT_NAMES = {"label", "width", "height", "error"}
-_PARQUET_BATCH_ROWS = 16
 
 
 def open_images(rows: pa.Table, images: Any, column: str | None) -> ImageFinder:
@@ -51,7 +62,7 @@ def open_images(rows: pa.Table, images: Any, column: str | None) -> ImageFinder:
     root = _existing_directory(dataset)
     is_list = _LIST.search(str(dataset)) and not os.path.isdir(dataset)
     boundary = Path("/") if images is None or is_list else root
-    files = _Files(root, boundary, column)
+    files = _Files(root, boundary)
     return lambda row, _: files.find(row["file"])
 
 
@@ -85,10 +96,10 @@ def _entries(inputs: pa.Table, column: str | None) -> set[str]:
     return entries | {os.path.expanduser("~/") + entry[2:] for entry in in_home}
 
 
-def _open_entry(name: str, entries: set[str]) -> Path:
+def _open_entry(name: str, entries: set[str]) -> Location:
     if name not in entries:
         raise InvalidInputError("the file is not among the inputs")
-    return local_file(name)
+    return Location.of_file(local_file(name))
 
 
 def _match_rows(rows: pa.Table, inputs: pa.Table) -> Sequence[int]:
@@ -118,36 +129,35 @@ def _existing_directory(dataset: Any) -> Path:
     return next(ancestor for ancestor in [path, *path.parents] if os.path.isdir(ancestor))
 
 
-def _open_cell(cell: Cell, column: str) -> Path | bytes:
+def _open_cell(cell: Cell, column: str) -> Location | bytes:
     image = locate(cell, column)
     if isinstance(image, Unusable):
         raise InvalidInputError(image.reason)
-    return image
+    return image if isinstance(image, bytes) else Location.of_file(image)
 
 
 class _Files:
     """Finds images by names that are relative to `root`. No name may lead out of `boundary`."""
 
-    def __init__(self, root: Path, boundary: Path, column: str | None) -> None:
+    def __init__(self, root: Path, boundary: Path) -> None:
         self._root = root
         self._boundary = Path(os.path.abspath(boundary))
-        self._column = column
-        self._archives: dict[Path, Archive] = {}
 
-    def find(self, name: str) -> Path | bytes:
+    def find(self, name: str) -> Location:
         if name.startswith("file:/") or "://" in name:
-            return self._regular_file(str(local_file(name)))
+            return Location.of_file(self._regular_file(str(local_file(name))))
         if os.path.isfile(self._root / name):
-            return self._regular_file(name)
+            return Location.of_file(self._regular_file(name))
         if parts := _IN_ARCHIVE.fullmatch(name):
-            shard = self._regular_file(parts[1])
-            if shard not in self._archives:
-                self._archives[shard] = Archive(shard)
-            return self._archives[shard].read(parts[2])
+            return Location("member", f"{self._shard(parts[1])}/{parts[2]}")
         if parts := _IN_PARQUET.fullmatch(name):
-            element = int(parts[3]) if parts[3] else None
-            return _read_cell(self._regular_file(parts[1]), int(parts[2]), element, self._column)
+            return Location("row", f"{self._shard(parts[1])}#{parts[2]}")
         raise FileNotFoundError(f"{redact(name)} is not in {self._root}")
+
+    def _shard(self, name: str) -> Path:
+        # The shard keeps its own name, even if it is a link, because the name tells its format.
+        shard = self._regular_file(name)
+        return shard.parent.resolve() / shard.name
 
     def _regular_file(self, name: str) -> Path:
         path = self._root / name
@@ -159,42 +169,3 @@ class _Files:
                 "`images` if you trust the table"
             )
         return local_file(str(path))
-
-
-def _read_cell(shard: Path, row: int, element: int | None, column: str | None) -> bytes:
-    """Returns an image in a Parquet file. `element` is its index if the cell holds a list."""
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
-    with pq.ParquetFile(shard) as reader:
-        schema = reader.schema_arrow
-        if element is not None:
-            lists = [field for field in schema if hasattr(field.type, "value_field")]
-            schema = pa.schema([field.with_type(field.type.value_type) for field in lists])
-        name = find_column(schema, column)
-        kind = schema.field(name).type
-        # Check the type first: once Ray is imported, reading a column of its pickled objects would
-        # unpickle untrusted data.
-        if not has_images(kind) or "pickled" in str(kind):
-            raise InvalidInputError(f"the column {name!r} has no encoded images")
-        value = _read_value(reader, name, row)
-    cell = to_cell(value[element] if value and element is not None else value)
-    content = cell["bytes"] if isinstance(cell, dict) else cell
-    # Do not follow a path: had the job read a path here, the row's `file` would be that path.
-    if not isinstance(content, bytes):
-        raise InvalidInputError(f"the row {row} of the shard has no encoded image")
-    return content
-
-
-def _read_value(reader: Any, column: str, row: int) -> Any:
-    """Decodes a few rows at a time, because a row group may have gigabytes."""
-    for group in range(reader.num_row_groups):
-        count = reader.metadata.row_group(group).num_rows
-        if row >= count:
-            row -= count
-            continue
-        for batch in reader.iter_batches(_PARQUET_BATCH_ROWS, row_groups=[group], columns=[column]):
-            if row < batch.num_rows:
-                return batch[column][row].as_py()
-            row -= batch.num_rows
-    return None

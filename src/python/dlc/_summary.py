@@ -22,7 +22,8 @@ _CAUSES_MAX = 3
 class Summary(NamedTuple):
     """The counts of a completed job."""
 
-    job: int
+    # `None` for the labels of a table of embeddings, which need no job.
+    job: int | None
     # The rows of its table. With `out`, that includes the rows of earlier runs.
     rows: int
     # The rows that this job has computed, including error rows.

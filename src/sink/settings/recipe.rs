@@ -221,6 +221,7 @@ fn options_of(output: &OutputSpec) -> Vec<(&'static str, Value)> {
         each_box,
         also,
         has_metadata,
+        classes,
         // The embeddings of the labels differ between CPUs, so `PartsSpec::labels` stands for them.
         parameters: _,
         // The model decides these fields, so the recipe has them outside the options.
@@ -232,6 +233,7 @@ fn options_of(output: &OutputSpec) -> Vec<(&'static str, Value)> {
         ("task", json!(kind)),
         ("top", json!(top)),
         ("threshold", json!(threshold.map(|threshold| threshold.to_string()))),
+        ("classes", json!(classes)),
         ("embeddings", json!(has_embedding)),
         ("normalize", json!(is_normalized)),
         ("full-decode", json!(is_full_decode)),

@@ -66,7 +66,7 @@ pub(crate) fn is_single_file(table: &str) -> bool {
     !table.ends_with('/') && !path.is_dir() && TableFormat::of_path(path).is_ok()
 }
 
-fn open_store(directory: &str) -> Result<Arc<dyn Store>, OpenError> {
+pub(super) fn open_store(directory: &str) -> Result<Arc<dyn Store>, OpenError> {
     if !is_in_bucket(directory) {
         return Ok(Arc::new(Root::local(Path::new(directory))?));
     }

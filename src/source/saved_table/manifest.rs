@@ -7,7 +7,6 @@ use dlc_protocol::parts::DestinationFile;
 use dlc_protocol::results::VanishedWarning;
 use dlc_protocol::source::listing::RelativePath;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use crate::error::{FileError, SourceError};
 use crate::store::Store;
@@ -36,13 +35,28 @@ pub(super) struct Manifest {
     #[serde(default)]
     pub(super) options: Options,
     #[serde(default)]
-    pub(super) earlier_models: Vec<IgnoredAny>,
+    pub(super) earlier_models: Vec<EarlierModel>,
+    pub(super) dataset: Option<String>,
+    #[serde(default)]
+    pub(super) has_several_datasets: bool,
     parts: Option<Vec<ListedPart>>,
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default)]
 pub(super) struct Options {
     pub(super) threshold: Option<String>,
+    pub(super) classes: Vec<String>,
+    pub(super) output: Vec<String>,
+    pub(super) column: Option<String>,
+    pub(super) embeddings: bool,
+    pub(super) keep: Vec<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct EarlierModel {
+    #[serde(default)]
+    pub(super) options: Options,
 }
 
 #[derive(Deserialize)]

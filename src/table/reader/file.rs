@@ -17,7 +17,7 @@ const TEXT_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub struct TableFile {
     size: u64,
-    fetch: Arc<dyn Fn(ByteRange) -> io::Result<Vec<u8>> + Send + Sync>,
+    fetch: Arc<dyn Fn(ByteRange) -> io::Result<Bytes> + Send + Sync>,
 }
 
 impl TableFile {
@@ -26,6 +26,16 @@ impl TableFile {
         size: u64,
         fetch: impl Fn(ByteRange) -> io::Result<Vec<u8>> + Send + Sync + 'static,
     ) -> TableFile {
+        TableFile { size, fetch: Arc::new(move |range| fetch(range).map(Bytes::from)) }
+    }
+
+    /// Describes a file that is in memory.
+    pub fn in_memory(content: Vec<u8>) -> TableFile {
+        let content = Bytes::from(content);
+        let size = content.len() as u64;
+        let fetch = move |ByteRange { offset, length }| {
+            Ok(content.slice(offset as usize..(offset + length) as usize))
+        };
         TableFile { size, fetch: Arc::new(fetch) }
     }
 
@@ -53,7 +63,7 @@ impl ChunkReader for TableFile {
         if offset.saturating_add(length) > self.size {
             return Err(ParquetError::EOF("a page lies beyond the end of the file".into()));
         }
-        Ok((self.fetch)(ByteRange { offset, length })?.into())
+        Ok((self.fetch)(ByteRange { offset, length })?)
     }
 }
 
@@ -70,7 +80,7 @@ impl Read for Stream {
             return Ok(0);
         }
         let bytes = (self.file.fetch)(ByteRange { offset: self.offset, length })?;
-        let count = bytes.as_slice().read(buffer)?;
+        let count = bytes.as_ref().read(buffer)?;
         self.offset += count as u64;
         Ok(count)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{BufRead, Read as _};
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use arrow_array::RecordBatch;
@@ -18,8 +19,8 @@ use super::ReadError;
 use super::file::TableFile;
 use crate::arrow::file_schema::FileSchema;
 use crate::arrow::values::kept_value;
+use crate::csv_table::unescape_formula;
 use crate::record::Value;
-use crate::text::unescape_formula;
 use crate::writer::TableFormat;
 
 /// The maximum size of a row of CSV or JSON Lines. Its values take at most 4 MiB in binary.
@@ -30,6 +31,7 @@ const BATCH_ROWS_MAX: u64 = 1024;
 
 /// For each row, the values of the selected columns. It must not be used after an error.
 type Records = Box<dyn Iterator<Item = Result<Vec<Value>, ReadError>>>;
+type Batches = Box<dyn Iterator<Item = Result<RecordBatch, ParquetError>>>;
 
 /// What a file says before its first row.
 pub(super) struct Header {
@@ -72,19 +74,58 @@ impl Header {
         Ok(Header { columns, metadata, encoding: Encoding::Parquet(reading) })
     }
 
-    /// Reads the columns with these `names`, in that order.
-    pub(super) fn records(&self, file: &TableFile, names: &[&str]) -> Result<Records, ReadError> {
+    fn positions(&self, names: &[&str]) -> Result<Vec<usize>, ReadError> {
         let mut positions = Vec::new();
         for name in names {
             let position = self.columns.iter().position(|column| column == name);
             positions.push(position.ok_or_else(|| ReadError::MissingColumn(name.to_string()))?);
         }
-        let names = Vec::from_iter(names.iter().map(|name| name.to_string()));
+        Ok(positions)
+    }
+
+    /// Returns the number of rows in each row group. Only Parquet has row groups.
+    pub(super) fn group_sizes(&self) -> impl Iterator<Item = u64> {
+        let groups = match &self.encoding {
+            Encoding::Parquet(reading) => reading.metadata().row_groups(),
+            Encoding::Csv | Encoding::JsonLines => &[],
+        };
+        groups.iter().map(|group| group.num_rows().unsigned_abs())
+    }
+
+    /// Reads the columns with these `names`, in that order.
+    pub(super) fn records(&self, file: &TableFile, names: &[&str]) -> Result<Records, ReadError> {
+        let owned = Vec::from_iter(names.iter().map(|name| name.to_string()));
         Ok(match &self.encoding {
-            Encoding::Csv => csv_records(file, positions),
-            Encoding::JsonLines => json_records(file, names),
-            Encoding::Parquet(reading) => parquet_records(file, reading, positions, names)?,
+            Encoding::Csv => csv_records(file, self.positions(names)?),
+            Encoding::JsonLines => self.positions(names).map(|_| json_records(file, owned))?,
+            Encoding::Parquet(_) => {
+                parquet_records(self.batches(file, names, 0..self.group_sizes().count())?, owned)
+            }
         })
+    }
+
+    /// Reads the columns with these `names`, in some row `groups` of a Parquet file.
+    pub(super) fn batches(
+        &self,
+        file: &TableFile,
+        names: &[&str],
+        groups: Range<usize>,
+    ) -> Result<Batches, ReadError> {
+        let Encoding::Parquet(reading) = &self.encoding else { return Err(ReadError::NotParquet) };
+        let mut row_bytes = 1;
+        for group in &reading.metadata().row_groups()[groups.clone()] {
+            let average = group.total_byte_size().checked_div(group.num_rows()).unwrap_or(0);
+            row_bytes = average.unsigned_abs().max(row_bytes);
+        }
+        let columns = ProjectionMask::roots(reading.parquet_schema(), self.positions(names)?);
+        let builder =
+            ParquetRecordBatchReaderBuilder::new_with_metadata(file.clone(), reading.clone())
+                .with_projection(columns)
+                .with_row_groups(groups.collect())
+                .with_batch_size((BATCH_BYTES / row_bytes).clamp(1, BATCH_ROWS_MAX) as usize);
+        let mut reader = without_panic(|| builder.build())?;
+        let mut next_batch = move || without_panic(|| Ok(reader.next().transpose()?));
+        Ok(Box::new(std::iter::from_fn(move || next_batch().transpose())))
     }
 }
 
@@ -167,27 +208,11 @@ impl<'de> Visitor<'de> for Keys {
     }
 }
 
-fn parquet_records(
-    file: &TableFile,
-    reading: &ArrowReaderMetadata,
-    positions: Vec<usize>,
-    names: Vec<String>,
-) -> Result<Records, ParquetError> {
-    let mut row_bytes = 1;
-    for group in reading.metadata().row_groups() {
-        let average = group.total_byte_size().checked_div(group.num_rows()).unwrap_or(0);
-        row_bytes = average.unsigned_abs().max(row_bytes);
-    }
-    let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(file.clone(), reading.clone())
-        .with_projection(ProjectionMask::roots(reading.parquet_schema(), positions))
-        .with_batch_size((BATCH_BYTES / row_bytes).clamp(1, BATCH_ROWS_MAX) as usize);
-    let mut reader = without_panic(|| builder.build())?;
-    let mut next_batch = move || without_panic(|| Ok(reader.next().transpose()?));
-    let batches = std::iter::from_fn(move || next_batch().transpose());
-    Ok(Box::new(batches.flat_map(move |batch| match batch {
+fn parquet_records(batches: Batches, names: Vec<String>) -> Records {
+    Box::new(batches.flat_map(move |batch| match batch {
         Ok(batch) => Vec::from_iter((0..batch.num_rows()).map(|row| select(&batch, row, &names))),
         Err(error) => vec![Err(error.into())],
-    })))
+    }))
 }
 
 fn select(batch: &RecordBatch, row: usize, names: &[String]) -> Result<Vec<Value>, ReadError> {

@@ -8,6 +8,7 @@
 //! - `also`: three models in one job, compared with three jobs;
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
+//! - `embeddings`: a search and five labels for a million embeddings, compared with NumPy;
 //! - `lease-holder`: the CPU time that the holder of a table lease needs per embedding;
 //! - `rerun`: the same command again over a million inputs, with 1 % new ones;
 //! - `many-rows`: the memory of a job over 20 million rows of shards, and of its second run;
@@ -16,6 +17,7 @@
 //! - `throttling`: a job that rewrites 1,000 parts, while 30 % of the requests get SlowDown.
 
 mod accuracy;
+mod embeddings;
 mod extra_models;
 mod fairness;
 mod feed;
@@ -39,6 +41,7 @@ fn main() -> ExitCode {
         ("large-node", large_node::measure),
         ("fairness", fairness::measure),
         ("shards", shards::measure),
+        ("embeddings", embeddings::measure),
         ("lease-holder", lease_holder::measure),
         ("rerun", reruns::measure_rerun),
         ("many-rows", reruns::measure_many_rows),

@@ -1,16 +1,18 @@
 //! Presents a table of results as an [`EndedJob`], so that `evaluate` needs no cluster.
 //!
-//! A table holds no true labels. Its rows get them from the dataset, by their column `file`. A
-//! first pass over the rows counts them, and finds what the table does not record.
+//! The rows get their true labels from the dataset, by their column `file`. Without a dataset, they
+//! get those in the index of their part. A first pass over the rows counts them, and finds what the
+//! table does not record.
 
 mod columns;
 mod dataset;
+mod images;
 
 use std::collections::BTreeSet;
 
 use dlc_client::ErrorKind;
 use dlc_evaluation::metrics::CLASSES_MAX;
-use dlc_evaluation::{Classes, EndedJob, EvaluationError, Origin, RowsSummary};
+use dlc_evaluation::{Classes, EndedJob, EvaluationError, Origin, RowsSummary, Thumbnails};
 use dlc_model::postprocess::{self, classification, detection};
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::model::OutputKind;
@@ -22,7 +24,9 @@ use dlc_source::{Match, RecordedJob, SavedTable, SavedTableError};
 use dlc_util::progress;
 use dlc_util::terminal::counted;
 
-use self::dataset::LabelledDataset;
+pub(crate) use self::columns::find_output;
+pub(crate) use self::dataset::LabelledDataset;
+pub(crate) use self::images::DatasetImages;
 use crate::CommandError;
 use crate::error::Failure;
 
@@ -48,7 +52,10 @@ impl TableRows {
         check_scheme(name).map_err(TableError::Scheme)?;
         let table = SavedTable::open(name)?;
         let recorded = table.recorded_job()?;
-        let output = columns::find_output(&table)?;
+        let output = find_output(&table)?;
+        if output.kind == OutputKind::Raw && columns::has_line_per_box(&table)? {
+            return Err(TableError::BoxesInCsv(name.into()).into());
+        }
         let dataset = dataset.map(|name| LabelledDataset::list(name, column)).transpose()?;
         let mut rows = TableRows { table, output, dataset, row_count: 0 };
         let census = rows.take_census(&recorded)?;
@@ -59,7 +66,7 @@ impl TableRows {
     }
 
     /// Calls `visit` with each row and its place in the dataset. Without a dataset, each row counts
-    /// as an unlabelled input.
+    /// as an input with the true label that its part records, if any.
     fn scan(
         &self,
         action: &'static str,
@@ -72,10 +79,13 @@ impl TableRows {
             bar.unset_length();
         }
         for file in self.table.files() {
-            for row in file.read(|reader| reader.rows(&schema))? {
+            let (reader, truths) = file.load()?;
+            let mut truths = truths.iter();
+            for row in reader.rows(&schema).map_err(|error| file.error(error))? {
+                let recorded = truths.next().and_then(Option::as_deref);
                 let row = row.map_err(|error| file.error(error))?;
                 let found = matcher.as_mut().map(|matcher| matcher.match_row(&row.file));
-                visit(row, found.unwrap_or(Match::Input(None)))?;
+                visit(row, found.unwrap_or(Match::Input(recorded)))?;
                 bar.inc(1);
             }
         }
@@ -151,7 +161,11 @@ impl TableRows {
             classes: recorded.classes.map_or(predicted, Classes::Recorded),
             dataset: self.dataset.as_ref().map(|dataset| dataset.name().into()),
             root: None,
-            output: OutputSpec { threshold: recorded.threshold.or(bound), ..self.output.clone() },
+            output: OutputSpec {
+                threshold: recorded.threshold.or(bound),
+                classes: recorded.kept_classes,
+                ..self.output.clone()
+            },
             rows: census.matched,
             labelled_files: self.dataset.as_ref().map_or(0, |dataset| dataset.truth().labelled()),
             limit: None,
@@ -175,11 +189,13 @@ impl EndedJob for TableRows {
             Match::Repeated | Match::Ambiguous | Match::Nothing => Ok(()),
         })
     }
+}
 
+impl Thumbnails for TableRows {
     /// A stranger's table may name any of the user's images. But only the rows that match the
     /// dataset are visited, so a report shows no other image.
     fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
-        self.dataset.as_ref()?.thumbnail(image, side)
+        self.dataset.thumbnail(image, side)
     }
 }
 
@@ -281,6 +297,8 @@ impl Tally {
 enum TableError {
     #[error("cannot read the table: {0}")]
     Scheme(SchemeError),
+    #[error("{0} has one line per box, which `evaluate` cannot read: write Parquet or JSON Lines")]
+    BoxesInCsv(String),
     #[error(
         "no row of the table {table} matches an image of {dataset}: the table has files such as \
          {row:?}, and the dataset {}. Give --dataset exactly what you gave `infer`",

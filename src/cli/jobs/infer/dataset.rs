@@ -71,7 +71,8 @@ pub enum LocalDatasetError {
     #[error(
         "{0} is a table of results, but `infer` needs images: name the dataset from which the \
          table was computed. If a column of the table has images, or their absolute paths or \
-         URLs, name it with --column"
+         URLs, name it with --column. A table of embeddings also takes --labels, or a model from \
+         `train`"
     )]
     ResultTable(String),
     /// No file matches the glob or the name of the tar, Parquet or list file.

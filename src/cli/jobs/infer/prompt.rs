@@ -104,6 +104,10 @@ pub enum PromptUsageError {
 }
 
 impl PromptArguments {
+    pub(crate) fn is_given(&self) -> bool {
+        self.endpoint.is_some()
+    }
+
     /// Returns the value of `--endpoint`, if it is a URL.
     fn url(&self) -> Option<&str> {
         self.endpoint.as_deref().filter(|endpoint| endpoint.contains([':', '/', '.']))
@@ -181,6 +185,7 @@ pub(super) fn check_row_options(rows: &RowOptions) -> Result<(), PromptUsageErro
         embeddings,
         normalize,
         output,
+        classes,
         tile,
         // clap refuses this without `tile`.
         overlap: _,
@@ -190,6 +195,7 @@ pub(super) fn check_row_options(rows: &RowOptions) -> Result<(), PromptUsageErro
     for (name, is_given) in [
         ("--also", !also.is_empty()),
         ("--each-box", each_box.is_some()),
+        ("--classes", !classes.is_empty()),
         ("--tile", tile.is_some()),
         ("--precision", precision.is_some()),
         ("--task", task.is_some()),

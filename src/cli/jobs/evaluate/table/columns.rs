@@ -6,7 +6,7 @@ use dlc_protocol::model::OutputKind;
 use dlc_source::{SavedTable, SavedTableError, has_predictions};
 
 /// Returns the task of `table`, and the columns that an evaluation or a report needs.
-pub(super) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableError> {
+pub(crate) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableError> {
     let columns = table.newest().read(|reader| Ok(reader.columns().to_vec()))?;
     let mut output = of_columns(&Vec::from_iter(columns.iter().map(String::as_str)));
     // A dataset's own column `top`, such as the edge of a crop, may stand in the same place.
@@ -23,6 +23,12 @@ pub(super) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableEr
         output.each_box = has("crop").then_some(OutputKind::Classification);
     }
     Ok(output)
+}
+
+/// Returns whether `table` has the boxes of a detector as CSV has them.
+pub(super) fn has_line_per_box(table: &SavedTable) -> Result<bool, SavedTableError> {
+    let is_box = |names: &[String]| names == ["error", "label", "confidence", "x0"];
+    table.newest().read(|reader| Ok(reader.columns().windows(4).any(is_box)))
 }
 
 /// Returns the names of the fields of the first struct in any list of `column`.

@@ -1,9 +1,4 @@
-//! Encodes rows as CSV and as JSON.
-//!
-//! CSV flattens a ranking into numbered columns from the second rank on, because the best class is
-//! already in the columns `label` and `confidence`.
-
-use std::borrow::Cow;
+//! Encodes rows as JSON.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -15,70 +10,6 @@ use crate::cells::{Cell, Cells};
 use crate::kept_json::to_json;
 use crate::record::Value;
 use crate::schema::{ColumnType, Schema};
-
-pub(crate) fn append_csv_row(buffer: &mut Vec<u8>, schema: &Schema, cells: &Cells) {
-    let mut fields: Vec<Cow<[u8]>> = Vec::new();
-    for field in schema.fields() {
-        match cells.get(field) {
-            Cell::Null => fields.push(Cow::default()),
-            Cell::Text(text) => fields.push(text.as_bytes().into()),
-            Cell::Value(column, Value::Float(number)) if column.is_exact => {
-                fields.push(format!("{number:?}").into_bytes().into())
-            }
-            Cell::Value(_, value) => fields.push(csv_field(Some(value))),
-            Cell::Kept(kind, value) => fields.push(kept_csv_field(kind, value)),
-            Cell::Ranking(column, ranks) => {
-                fields.extend(column.lower_ranks().map(|(rank, index, _)| match ranks.get(rank) {
-                    Some(Value::Struct(values)) => csv_field(values.get(index)),
-                    _ => Cow::default(),
-                }))
-            }
-        }
-    }
-    append_csv_record(buffer, fields);
-}
-
-fn csv_field(value: Option<&Value>) -> Cow<'_, [u8]> {
-    match value {
-        Some(Value::Text(text)) if is_formula(text) => format!("'{text}").into_bytes().into(),
-        Some(Value::Text(text)) => text.as_bytes().into(),
-        Some(Value::Boolean(value)) => value.to_string().into_bytes().into(),
-        Some(Value::Integer(number)) => number.to_string().into_bytes().into(),
-        Some(Value::Float(number)) => format!("{number:.6}").into_bytes().into(),
-        Some(Value::Double(number)) => number.to_string().into_bytes().into(),
-        _ => Cow::default(),
-    }
-}
-
-/// Formats a kept value as a CSV field. Lists, structs and maps are JSON. Text that looks like a
-/// spreadsheet formula is not escaped, because joins with the dataset need the exact value.
-fn kept_csv_field<'a>(kind: &KeptType, value: &'a Value) -> Cow<'a, [u8]> {
-    if matches!(value, Value::Null | Value::Double(_)) {
-        return csv_field(Some(value));
-    }
-    match to_json(kind, value) {
-        Some(serde_json::Value::String(text)) => text.into_bytes().into(),
-        json => json.map_or(Cow::default(), |json| json.to_string().into_bytes().into()),
-    }
-}
-
-/// Detects CSV injection: an untrusted model may have labels that a spreadsheet would evaluate.
-fn is_formula(text: &str) -> bool {
-    let text = text.trim_start();
-    text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|'])
-}
-
-/// Removes the quote that [`csv_field`] puts before a formula.
-pub(crate) fn unescape_formula(field: &str) -> &str {
-    field.strip_prefix('\'').filter(|text| is_formula(text)).unwrap_or(field)
-}
-
-pub(crate) fn append_csv_record(buffer: &mut Vec<u8>, fields: Vec<impl AsRef<[u8]>>) {
-    // The default capacity is much larger than a row.
-    let mut writer = csv::WriterBuilder::new().buffer_capacity(256).from_writer(buffer);
-    writer.write_record(fields).expect("writing to a Vec cannot fail");
-    writer.flush().expect("writing to a Vec cannot fail");
-}
 
 /// A row that serializes as a JSON object with the columns in their order.
 pub(crate) struct JsonRow<'a>(pub(crate) &'a Schema, pub(crate) &'a Cells<'a>);
@@ -108,7 +39,7 @@ impl Serialize for Cell<'_> {
 }
 
 /// A value with its type, which has the names of its fields.
-struct JsonValue<'a>(&'a ColumnType, &'a Value);
+pub(crate) struct JsonValue<'a>(pub(crate) &'a ColumnType, pub(crate) &'a Value);
 
 impl Serialize for JsonValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

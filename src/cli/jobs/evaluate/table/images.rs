@@ -1,0 +1,86 @@
+//! The images of a report about a table. This process reads them with the rights of a temporary
+//! node, and decodes them in a sandbox.
+
+use std::sync::Arc;
+
+use dlc_client::ErrorKind;
+use dlc_client::jobs::Unshared;
+use dlc_evaluation::Thumbnails;
+use dlc_image::isolated;
+use dlc_protocol::results::RowImage;
+use dlc_protocol::source::selection::{Selection, split_root};
+use dlc_source::{Lookup, RootError, ShareError, Shares, Source};
+
+use crate::CommandError;
+use crate::error::Failure;
+use crate::jobs::infer::dataset::{Dataset, resolve_without_node};
+
+/// Finds the images of a dataset by their names in the column `file`.
+pub(crate) struct DatasetImages {
+    root: String,
+    shares: Shares,
+    source: Source,
+    /// The selection with its format, or `None` until that has been detected.
+    selection: Option<Arc<Selection>>,
+    lookup: Lookup,
+}
+
+impl DatasetImages {
+    /// Opens the dataset `name`, whose images or addresses are in `column`. It is not listed.
+    ///
+    /// # Errors
+    /// The dataset is missing or unreadable.
+    pub(crate) fn open(name: &str, column: Option<&str>) -> Result<DatasetImages, CommandError> {
+        let Dataset { name: address, unshared } = resolve_without_node(name)?;
+        let failed = |cause| UnreadableImages { name: name.into(), cause };
+        let invalid = RootError::Share(ShareError::InvalidAddress);
+        let (root, glob) = split_root(&address).ok_or_else(|| failed(invalid))?;
+        let shares = Shares::of_private_node(&[root.as_str().into()])
+            .map_err(|error| failed(RootError::Share(error)))?;
+        let selection = Selection { glob, column: column.map(Into::into), ..Selection::default() };
+        let source = match unshared {
+            Some(Unshared::List(list)) => Source::in_memory(&root, selection.into(), list.into()),
+            _ => Source::open(&shares, &root, selection.into()).map_err(failed)?,
+        };
+        Ok(DatasetImages { root, shares, source, selection: None, lookup: Lookup::default() })
+    }
+
+    /// Takes the `selection` that a listing has found.
+    pub(crate) fn with_selection(self, selection: Arc<Selection>) -> DatasetImages {
+        DatasetImages { selection: Some(selection), ..self }
+    }
+
+    pub(crate) fn root(&self) -> &str {
+        &self.root
+    }
+
+    pub(crate) fn source(&self) -> &Source {
+        &self.source
+    }
+}
+
+impl Thumbnails for DatasetImages {
+    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
+        let selection = self.selection.get_or_insert_with(|| {
+            let detected = self.source.clone().detect_format();
+            detected.as_ref().unwrap_or(&self.source).selection().clone()
+        });
+        let selection = selection.clone();
+        let content = self.lookup.read(&self.shares, &self.root, selection, image).ok()?;
+        isolated::thumbnail(&content, side).ok()
+    }
+}
+
+/// A dataset cannot be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the dataset {name}: {cause}")]
+struct UnreadableImages {
+    name: String,
+    cause: RootError,
+}
+
+impl Failure for UnreadableImages {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
+}

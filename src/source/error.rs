@@ -78,7 +78,7 @@ pub enum FileError {
     #[error("this symbolic link leaves the shared directories: name its target, or share that too")]
     LeavesShares,
     /// A link to a directory is inside another linked directory, so
-    /// [`Walk`](crate::directory::Walk) does not follow it.
+    /// The walk of a directory does not follow it.
     #[error(
         "this link to a directory is inside another linked directory, and is not followed: link to \
          its target directly"

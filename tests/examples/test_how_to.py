@@ -271,6 +271,7 @@ def test_yolo(page):
     page.replacements["bin/examples"] = str(HOW_TO.parents[1] / "examples")
     page.run()
     assert len(list(Path("dataset/labels").iterdir())) == 4
+    page.skip("label-studio-converter")
 
 
 def test_several_models(page):

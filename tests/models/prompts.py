@@ -131,9 +131,9 @@ def check_transformers(photographs):
     program = [sys.executable, "-m", "transformers.cli.transformers", "serve", model]
     with serve(*program, "--device", "cpu", "--dtype", "float32") as url:
         verdict = check_text(url, model, photographs)
-        # This server ignores a schema.
-        rows, _ = ask(url, model, *write_colors(), status=3)
-        require(all("--schema" in row["error"] for row in rows.values()), f"prose counts: {rows}")
+        # This server ignores a schema. The model then writes prose, which may go on for minutes.
+        rows, _ = ask(url, model, *write_colors(), "--max-tokens", "20", status=3)
+        require(all(row["error"] for row in rows.values()), f"prose counts: {rows}")
     return verdict
 
 

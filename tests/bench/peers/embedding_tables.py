@@ -71,6 +71,7 @@ def compare(table, commands):
 
 def main():
     path = None if os.environ.get("ROWS") else figures.data_file()
+    repository = os.getcwd()
     os.chdir(sys.argv[1])
     os.environ["XDG_DATA_HOME"] = os.getcwd()
     write_parts()
@@ -85,6 +86,8 @@ def main():
         "labels": [*DLC, "infer", SIGLIP, "file.parquet", *zero_shot],
     }
     samples = compare("parts", of_parts) | compare("file.parquet", of_file)
+    # A figure names its commit.
+    os.chdir(repository)
     if path:
         figures.record(path, {metric: median(values) for metric, values in samples.items()})
 

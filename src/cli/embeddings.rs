@@ -124,7 +124,8 @@ impl EmbeddingTable {
             notice("if the table's model has moved, name it with --model");
         });
         found?.ok_or_else(|| {
-            let (table, recorded) = (self.name.clone(), recorded.to_string());
+            let table = self.name.clone();
+            let recorded = recorded.to_string();
             TableError::OtherModel { table, recorded, named: name.into() }.into()
         })
     }
@@ -161,8 +162,8 @@ impl EmbeddingTable {
         Ok(())
     }
 
-    /// Opens the images for a report: those of `dataset`, whose images are in `column`, or else those
-    /// of the dataset that the table records. Returns `None` if the report can show only names.
+    /// Opens the dataset for a report: `dataset`, whose images are in `column`, or else the dataset
+    /// that the table records. Returns `None` if the report can show only names.
     fn open_images(
         &self,
         dataset: Option<&str>,

@@ -69,7 +69,7 @@ pub enum ServerError {
 /// Checks the name of an endpoint.
 ///
 /// # Errors
-/// The name is empty or too long, or has other characters than those of a word.
+/// The name is empty or too long, or has a character other than a letter, a digit, `-` or `_`.
 pub fn check_name(name: &str) -> Result<(), ServerError> {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if is_word && (1..=NAME_LENGTH_MAX).contains(&name.len()) {

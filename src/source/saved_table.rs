@@ -65,7 +65,7 @@ pub struct RecordedJob {
     pub kept_classes: Vec<String>,
     /// The value of `--output`.
     pub output: Vec<String>,
-    /// Whether the column `embedding` may have other vectors than those of [`RecordedJob::output`]:
+    /// Whether the column `embedding` may have vectors that the recorded model does not give:
     /// `--keep` has copied it from the dataset, or an earlier run had another `--output`.
     pub has_other_embeddings: bool,
     /// Whether `--append` has added the rows of another dataset, which may repeat a name.

@@ -20,9 +20,10 @@ pub struct TiedChild(Child);
 /// What a process uses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// Its memory, also in swap space. Mapped files and memory that is only reserved do not count.
+    /// The memory of the process, also in swap space. Mapped files and memory that is only reserved
+    /// do not count.
     pub memory_bytes: u64,
-    /// The CPU time of all its threads so far.
+    /// The CPU time of all threads of the process so far.
     pub cpu_time: Duration,
 }
 

@@ -233,7 +233,8 @@ impl Sim {
             let Some((key, call)) = waiting else { return };
             call.state = CallState::Sent(now);
             *in_flight += 1;
-            let (key, job) = (key.clone(), call.job);
+            let key = key.clone();
+            let job = call.job;
             self.pay(job, key.1);
             let factor = if self.streams.devices.chance(5) { 5 } else { 1 };
             let latency = factor * self.streams.devices.duration_between(usual / 2, 3 * usual / 2);

@@ -138,7 +138,8 @@ impl Classifier {
         let model = table.model.resolve(client, &request.model, options)?;
         if !table.model.fits(client, &model)? {
             let recorded = table.model.recorded().name().into();
-            let (table, model) = (table.name.clone(), request.model.clone());
+            let table = table.name.clone();
+            let model = request.model.clone();
             return Err(match labels {
                 Some(_) => ClassifyError::OtherModel { table, recorded, model }.into(),
                 None => ClassifyError::OtherProbe { table, recorded, model }.into(),

@@ -137,7 +137,7 @@ struct Skipped {
     unmatched: u64,
     unlabelled: u64,
     errors: u64,
-    /// Those of the `errors` that have a true label.
+    /// The number of error rows that have a true label.
     labelled_errors: u64,
 }
 

@@ -134,7 +134,8 @@ fn find_hits(
         let mut hits = Vec::new();
         for ((file, embedding), cosine) in files.into_iter().zip(&embeddings).zip(cosines) {
             let Some(cosine) = cosine else {
-                let (actual, expected) = (embedding.len(), head.weights.ncols());
+                let actual = embedding.len();
+                let expected = head.weights.ncols();
                 return Err(TableError::Length { table: table.name.clone(), actual, expected });
             };
             hits.push(Hit { file, cosine: cosine[0].clamp(-1.0, 1.0) });

@@ -91,8 +91,8 @@ pub(crate) fn format_usage(Usage { input_tokens, output_tokens, .. }: Usage) -> 
     format!("{} input and {} output tokens", format(input_tokens), format(output_tokens))
 }
 
-/// Summarizes a table that the command has written itself. The rows are those of the job `ended`, if
-/// the command has had a job.
+/// Summarizes a table that the command has written itself. `ended` is the job that has computed
+/// its rows, if the command has had a job.
 pub(crate) fn of_file(ended: Option<&JobSummary>, written: &WrittenTable, times: Times) -> String {
     let rows = counted(written.rows, "row");
     let pace = times.describe(written.rows) + &ended.map(describe_tokens).unwrap_or_default();

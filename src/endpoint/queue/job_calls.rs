@@ -46,7 +46,8 @@ const TESTING_TIME_MAX: Duration = Duration::from_secs(12);
 /// How long a server may give no answer before the node gives up its calls, so that other nodes can
 /// take them. A short restart thus costs no more than its own time.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The same for a server that has never answered. Its URL may be wrong, which the user must learn.
+/// Replaces [`PATIENCE`] for a server that has never answered. Its URL may be wrong, which the user
+/// must learn.
 const FIRST_PATIENCE: Duration = Duration::from_secs(1);
 
 enum State {

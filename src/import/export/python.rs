@@ -236,8 +236,8 @@ pub(super) fn log_path(subject: &str) -> Result<PathBuf, ExportError> {
     cache::file("logs", &format!("{name}.log"))
 }
 
-/// Runs `command`, and calls `poll` regularly until it ends. Ctrl-C kills it, and so does an error
-/// of `poll`.
+/// Runs `command`, and calls `poll` regularly until it ends. Ctrl-C or an error of `poll` kills the
+/// command.
 ///
 /// The command runs in `directory`, which must not hold untrusted files. Python imports modules
 /// from its working directory, and relative entries of `PATH` and `PYTHONPATH` lead there too.

@@ -24,7 +24,7 @@ use crate::state::{HeldRows, Job};
 /// bounds, the interval is half of the job's age at the start of the interval.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
-/// The same bounds for a job that calls an endpoint, whose rows cost money.
+/// The bounds of the interval between the parts of a job with an endpoint, whose rows cost money.
 const PAID_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const PAID_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// When a job is paused or a node drains, the node writes the answers so far this often, because it

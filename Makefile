@@ -175,7 +175,7 @@ docs: build ## writes the reference of the commands from their help texts
 	@WRITE_DOCS=1 $(CARGO) test --quiet $(FLAGS) --test cluster the_reference_of_the_commands
 
 graphs: build ## exports and verifies the graphs that `dlc` ships, which models/graphs.toml lists; ONLY=REGEX
-	@PYTHONPATH=src/python tests/models/python.sh -m dlc_export.shipping models/graphs.toml models/graphs.tar.gz $(DLC_BIN)/dlc
+	@PYTHONPATH=src/inference/import/python tests/models/python.sh -m dlc_export.shipping models/graphs.toml models/graphs.tar.gz $(DLC_BIN)/dlc
 
 train-lenet: deps data ## trains LeNet on MNIST, in minutes; DATA=data/mnist, EPOCHS=
 	@$(TRAIN) lenet --data $(or $(DATA),data/mnist) $(if $(EPOCHS),--epochs $(EPOCHS)) $(ARGS)

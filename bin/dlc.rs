@@ -32,13 +32,13 @@ use dlc_client::Client;
 use dlc_client::ErrorKind::{Internal, InvalidInput, Unavailable};
 use dlc_daemon::config;
 use dlc_daemon::config::KeyArgument;
+use dlc_os::terminal::{notice, print, sanitize, set_verbose, write_stdout};
+use dlc_os::{atomic_file, parent, progress, signals};
 use dlc_protocol::WireError;
 use dlc_protocol::client::EventFilter;
 use dlc_protocol::peer::Purpose;
 use dlc_transport::dial;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::terminal::{notice, print, sanitize, set_verbose, write_stdout};
-use dlc_util::{atomic_file, parent, progress, signals};
 use serde_json::json;
 
 /// Timeout for connecting to a node on this machine.
@@ -120,7 +120,7 @@ fn help_template() -> String {
 fn main() -> ExitCode {
     LazyLock::force(&STARTED);
     // This program is also its own sandbox process, for example to verify an exported model.
-    dlc_inference::run_if_sandboxed();
+    dlc_runners::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
     if let Some(program) =
         std::env::args_os().nth(1).filter(|argument| SERVERS.iter().any(|name| argument == name))
@@ -437,7 +437,7 @@ fn start_standalone(command: &Command) -> anyhow::Result<(Client, Option<Tempora
 /// 3. that of the installed node.
 fn data_directories() -> Vec<PathBuf> {
     let mut directories = Vec::new();
-    for run in [PathBuf::from("run"), dlc_util::dirs::install_root().join("run")] {
+    for run in [PathBuf::from("run"), dlc_os::dirs::install_root().join("run")] {
         let entries = std::fs::read_dir(run).into_iter().flatten().flatten();
         directories.extend(BTreeSet::from_iter(entries.map(|entry| entry.path())));
     }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use dlc_daemon::ExitReason;
 use dlc_daemon::config::{IntroducerArguments, parse_arguments};
-use dlc_util::terminal;
+use dlc_os::terminal;
 
 fn main() -> ExitCode {
     terminal::init_logging("info");

@@ -14,9 +14,9 @@ use dlc_cli::{api, console};
 use dlc_client::Client;
 use dlc_daemon::config::{HttpOption, NodeArguments, parse_arguments};
 use dlc_daemon::{Daemon, ExitReason};
-use dlc_inference::ModelLoader;
+use dlc_os::{atomic_file, terminal};
+use dlc_runners::ModelLoader;
 use dlc_transport::secure::{KeyError, Keyring};
-use dlc_util::{atomic_file, terminal};
 
 /// The hidden flag with which a node continues its `join` after restarting under a new name.
 const RESUME_JOIN: &str = "--resume-join";
@@ -32,7 +32,7 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 fn main() -> ExitCode {
     // Sandboxed subprocesses run this same executable. In such a process, one of these calls does
     // the work and never returns.
-    dlc_inference::run_if_sandboxed();
+    dlc_runners::run_if_sandboxed();
     dlc_source::run_if_sandboxed();
     dlc_daemon::run_if_sandboxed();
     dlc_client::jobs::decode_tables_with(|output, file| {
@@ -52,12 +52,12 @@ fn main() -> ExitCode {
         temporary_node::remove_directory(&arguments.data_directory());
     }
     let _ = std::io::stdout().flush();
-    dlc_util::process::exit(status)
+    dlc_os::process::exit(status)
 }
 
 fn run(arguments: &mut NodeArguments) -> anyhow::Result<()> {
     if arguments.models.as_os_str() == "models" && !arguments.models.exists() {
-        arguments.models = dlc_util::dirs::install_root().join("models");
+        arguments.models = dlc_os::dirs::install_root().join("models");
     }
     let keyring = load_key(arguments)?;
     let grants = arguments.grants(&keyring)?;

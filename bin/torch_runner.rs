@@ -2,7 +2,7 @@
 
 use std::io;
 
-use dlc_inference::runner::{GPU_COUNT_WORKLOAD, MODEL_WORKLOAD, RunnerOptions, serve_model};
+use dlc_runners::runner::{GPU_COUNT_WORKLOAD, MODEL_WORKLOAD, RunnerOptions, serve_model};
 use dlc_sandbox::{Hardware, SANDBOX_FLAG, SandboxError, Server, exit_after};
 use dlc_torch::{TorchModel, count_gpus};
 

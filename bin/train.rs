@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
+use dlc_os::terminal;
 use dlc_torch::training;
-use dlc_util::terminal;
 
 /// Produce the built-in weights on a single machine, without a cluster
 #[derive(Parser)]

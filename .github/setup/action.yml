@@ -21,7 +21,7 @@ runs:
       uses: actions/cache@v4
       with:
         path: ~/.cache/dlc
-        key: ${{ inputs.cache }}-${{ hashFiles('src/python/dlc/fetch/*.py', 'data/fetch.sh') }}
+        key: ${{ inputs.cache }}-${{ hashFiles('src/clients/python/dlc/fetch/*.py', 'data/fetch.sh') }}
     - uses: Swatinem/rust-cache@v2
       with:
         key: ${{ inputs.cache }}

@@ -3,7 +3,7 @@
 A module's submodules count as that module, and a name that a parent re-exports counts as a name of
 the module that defines it. Tests and comments are ignored. Method calls are not imports.
 
-`make lint` runs this from the root of the repository. Arguments such as `sink` select crates.
+`make lint` runs this from the root of the repository. Arguments such as `tables` select crates.
 """
 
 import re
@@ -124,7 +124,8 @@ def describe_circles(graph):
 
 
 def main():
-    roots = [Path("src", name, "lib.rs") for name in sys.argv[1:]] or Path("src").glob("*/lib.rs")
+    names = sys.argv[1:] or ["*"]
+    roots = [root for name in names for root in Path("src").glob(f"*/{name}/lib.rs")]
     crates = [Module(root.parent, read_code(root), []) for root in sorted(roots)]
     lines = [line for crate in crates for line in describe_circles(sibling_imports(crate))]
     if lines:

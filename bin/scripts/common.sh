@@ -58,7 +58,7 @@ need_python() {
 # run_module MODULE ARGUMENT...: runs a module of the Python package in this clone.
 run_module() {
     need_python
-    PYTHONPATH=$CLONE/src/python${PYTHONPATH:+:$PYTHONPATH} "$PYTHON" -B -m "$@"
+    PYTHONPATH=$CLONE/src/clients/python${PYTHONPATH:+:$PYTHONPATH} "$PYTHON" -B -m "$@"
 }
 
 # fetch COMPONENT...: installs pinned files in the user's cache, and prints their directories.

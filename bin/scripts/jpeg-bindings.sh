@@ -12,7 +12,7 @@ include=$(realpath "${1:?usage: jpeg-bindings.sh INCLUDE_DIR}")
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
-OUTPUT=src/image/jpeg/bindings.rs
+OUTPUT=src/data/image/jpeg/bindings.rs
 FUNCTIONS='jpeg_(std_error|CreateDecompress|mem_src|read_header|has_multiple_scans'
 FUNCTIONS+='|calc_output_dimensions|start_decompress|read_scanlines|crop_scanline|destroy_decompress)'
 CONSTANTS='JPEG_(LIB_VERSION|APP0)|JMSG_LENGTH_MAX|JDCT_IFAST'

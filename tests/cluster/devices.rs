@@ -89,7 +89,7 @@ fn a_job_on_webgpu_gives_the_rows_of_the_cpu() {
     assert!(on_cpu.status.contains("net runs on the CPU: cpu"), "{}", on_cpu.status);
     let on_gpu = run(dir, "gpu", |node| {
         node.args(["--device", "webgpu"])
-            .env("DLC_GPU_LIBRARIES", dlc_util::cache::installed_directory("gpu").unwrap())
+            .env("DLC_GPU_LIBRARIES", dlc_os::cache::installed_directory("gpu").unwrap())
             .env("LD_LIBRARY_PATH", lavapipe.join("lib"))
             .env(
                 "VK_ICD_FILENAMES",

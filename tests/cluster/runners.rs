@@ -1,5 +1,5 @@
 //! The runner processes of models: their confinement, their libraries, and what happens when they
-//! are killed, stopped or jammed. The forbidden actions are tried in `src/sandbox`.
+//! are killed, stopped or jammed. The forbidden actions are tried in `src/base/sandbox`.
 
 use std::fs;
 use std::path::Path;
@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use dlc_inference::ModelLoader;
 use dlc_model::backend::{BackendLoader as _, Device};
 use dlc_model::manifest::Manifest;
 use dlc_model::tensor::{EMBEDDING, InputTensor, PROBABILITIES};
 use dlc_model::weights::WeightsFile;
+use dlc_runners::ModelLoader;
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::measurements::memory_kib;
 use test_support::onnx::columns;

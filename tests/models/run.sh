@@ -7,5 +7,5 @@ cd "$(dirname "$0")/../.."
 DLC_PYTHON=$(tests/models/python.sh -c 'import sys; print(sys.executable)')
 export DLC_PYTHON
 venv=$(tests/support/environment.sh models)
-export PYTHONPATH=$PWD/src/python:$PWD/tests/python:$PWD/tests/python/preprocessing:$PWD/tests/reference
+export PYTHONPATH=$PWD/src/clients/python:$PWD/src/inference/import/python:$PWD/tests/python:$PWD/tests/python/preprocessing:$PWD/tests/reference
 exec "$venv/bin/python" -B tests/models/main.py "$@"

@@ -10,7 +10,7 @@ def is_part(key):
 
 
 class TableBucket(CountingBucket):
-    """The bucket `s3://images`, with a table below `table/`."""
+    """The bucket `s3://images`, with a table below `rows/`."""
 
     def __init__(self):
         super().__init__()

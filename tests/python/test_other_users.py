@@ -117,7 +117,7 @@ def test_the_scripts_use_no_tool_of_another_user(foreign):
     assert f"{foreign} belongs to another user" in refused.stderr
 
 
-# `src/util/cache.rs` has the same cases.
+# `src/base/os/cache.rs` has the same cases.
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(
     "user, owner, mode, is_accepted",

@@ -2,7 +2,7 @@
 
 Usage: processors.py OUTPUT_DIR CLASS...
 
-The caller is src/import/preprocessor/reference_tests.rs. The script writes:
+The caller is src/inference/import/preprocessor/reference_tests.rs. The script writes:
 
     images/N.png      the test images
     cases/NAME/       a processor file or timm's config.json, and for each image N.f32: the tensor,

@@ -1,5 +1,5 @@
 """`tokens.py OUT` saves tokenizers below OUT, each with the tokens that transformers gives 1,000
-generated texts. src/tokenizer/tests.rs compares dlc with them."""
+generated texts. src/inference/tokenizer/tests.rs compares dlc with them."""
 
 import gzip
 import importlib.util

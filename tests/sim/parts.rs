@@ -32,7 +32,7 @@ use dlc_node::io::NodeEvent;
 use dlc_protocol::job::{JobSpec, SinkSpec};
 use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
 use dlc_protocol::types::{BlobId, JobId, Rng, Time};
-use dlc_sink::{Goal, Writer, WriterOrders};
+use dlc_tables::{Goal, Writer, WriterOrders};
 
 use self::checks::History;
 use self::crash_points::CrashPoint;

@@ -1,4 +1,4 @@
-"""Two ONNX models: LeNet as in src/torch/lenet.rs, and one that costs nothing."""
+"""Two ONNX models: LeNet as in src/inference/torch/lenet.rs, and one that costs nothing."""
 
 import sys
 from pathlib import Path

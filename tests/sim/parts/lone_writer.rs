@@ -17,8 +17,8 @@ use dlc_protocol::source::listing::{Cursor, ListedFile, ListedPage};
 use dlc_protocol::source::selection::Format;
 use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
 use dlc_scheduler::leader::apply_verdicts;
-use dlc_sink::part::encode_part;
-use dlc_sink::{Completion, EarlierRows, Goal, PendingPart, Staging, Writer, WriterOrders};
+use dlc_tables::part::encode_part;
+use dlc_tables::{Completion, EarlierRows, Goal, PendingPart, Staging, Writer, WriterOrders};
 
 use super::ROOT;
 use super::checks::History;

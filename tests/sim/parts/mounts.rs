@@ -10,7 +10,7 @@ use dlc_protocol::parts::{
     DestinationFile, Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, Sight,
 };
 use dlc_protocol::types::JobId;
-use dlc_sink::{Site, Storage as _, newest_table_lease};
+use dlc_tables::{Site, Storage as _, newest_table_lease};
 
 use super::outages::failure_of;
 use super::storage::MemoryStorage;

@@ -1,4 +1,4 @@
-//! Runs the [`goldenscript`] files in `src/sink/scripts`, which show each change to the files of a
+//! Runs the [`goldenscript`] files in `src/data/tables/scripts`, which show each change to the files of a
 //! table. [`Command`] describes their commands.
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test --release --test sim scripts` writes their output anew.
@@ -145,7 +145,7 @@ impl Script {
 
 #[test]
 fn scripts() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../src/sink/scripts");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../src/data/tables/scripts");
     for entry in std::fs::read_dir(directory).expect("the directory exists") {
         let path = entry.expect("the directory is readable").path();
         goldenscript::run(&mut Script::default(), path).expect("the script is valid");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
-use dlc_sink::Storage as _;
+use dlc_tables::Storage as _;
 
 use super::checks::History;
 use super::dataset::{Night, images, members};

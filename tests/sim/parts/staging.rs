@@ -5,8 +5,8 @@ use std::time::Duration;
 use dlc_node::io::NodeEvent;
 use dlc_protocol::results::{LoggedPart, PartKind, Row};
 use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
-use dlc_sink::Staging;
-use dlc_sink::part::encode_part;
+use dlc_tables::Staging;
+use dlc_tables::part::encode_part;
 
 use super::storage::PlainEncoder;
 use crate::event_loop::Sim;

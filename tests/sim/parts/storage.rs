@@ -10,8 +10,8 @@ use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::source::listing::ByteRange;
 use dlc_protocol::types::{BlobId, Digest, Rng};
 use dlc_protocol::{decode, encode};
-use dlc_sink::part::{DamagedPart, decode_part};
-use dlc_sink::{
+use dlc_tables::part::{DamagedPart, decode_part};
+use dlc_tables::{
     Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
 use parking_lot::{Mutex, RwLock};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
 use dlc_protocol::types::Time;
-use dlc_sink::{Goal, Writer, WriterOrders};
+use dlc_tables::{Goal, Writer, WriterOrders};
 
 use super::checks::History;
 use super::dataset::{Night, images};
@@ -60,7 +60,7 @@ fn pause_at_every_step(succeed: impl Fn(&Coordinator) -> Coordinator) {
 }
 
 fn count_parts(storage: &MemoryStorage) -> usize {
-    dlc_sink::list_parts(storage).expect("it is in memory").len()
+    dlc_tables::list_parts(storage).expect("it is in memory").len()
 }
 
 #[test]

@@ -12,9 +12,9 @@ use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::held::{PART_BYTES, PartFormat, TableFormat};
 use dlc_protocol::types::{Digest, ModelName};
-use dlc_sink::part::{decode_part, encode_part, read_model_record};
-use dlc_sink::{Cause, Encoder, TableLayout};
-use dlc_table::{TableWriter, decode_parquet};
+use dlc_rows::{TableWriter, decode_parquet};
+use dlc_tables::part::{decode_part, encode_part, read_model_record};
+use dlc_tables::{Cause, Encoder, TableLayout};
 use rayon::prelude::*;
 use test_support::minio::Minio;
 

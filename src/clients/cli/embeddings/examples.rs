@@ -1,0 +1,191 @@
+//! `train NAME TABLE`: finds the backbone and the labelled examples in a table of embeddings.
+
+use std::collections::BTreeSet;
+
+use dlc_client::registry::linear_probes::Backbone;
+use dlc_client::{Client, ErrorKind};
+use dlc_evaluation::linear_probe::{Example, Validation};
+use dlc_evaluation::report::render_probe;
+use dlc_model::vector::normalize;
+use dlc_os::terminal::{counted, notice};
+use dlc_protocol::source::address::redact;
+use dlc_protocol::types::ModelName;
+use dlc_rows::EmbeddingRow;
+use dlc_source::Match;
+
+use super::EmbeddingTable;
+use crate::CommandError;
+use crate::error::Failure;
+use crate::jobs::evaluate::LabelledDataset;
+
+impl EmbeddingTable {
+    /// Returns the table's model as the backbone of the linear probe `name`. The probe keeps that
+    /// model's preprocessing, so that it gives the same rows on the table and on images.
+    ///
+    /// # Errors
+    /// The model, which the user may have given as `model`, is missing or does not fit the table.
+    pub(crate) fn backbone(
+        &self,
+        client: &mut Client,
+        name: &ModelName,
+        model: Option<&str>,
+    ) -> Result<Backbone, CommandError> {
+        if self.model.recorded().name() == name.as_str() {
+            return Err(ExamplesError::OwnTable(self.name.clone(), name.clone()).into());
+        }
+        let found = self.find_model(client, model)?;
+        if !self.model.fits(client, &found)? {
+            return Err(ExamplesError::OtherOutput(self.name.clone()).into());
+        }
+        Ok(Backbone::new(client, name, found)?)
+    }
+
+    /// Returns the results that have a true label, in the table itself or else in `dataset`. Adds the
+    /// classes of the error rows to `expected`, the classes that must have examples.
+    ///
+    /// # Errors
+    /// The table is unreadable, no row has a true label, or a row has several.
+    pub(crate) fn read_examples(
+        &self,
+        dataset: Option<&LabelledDataset>,
+        expected: &mut BTreeSet<String>,
+    ) -> Result<Vec<Example>, CommandError> {
+        let mut matcher = dataset.map(|dataset| dataset.truth().matcher());
+        let mut examples = Vec::new();
+        let mut skipped = Skipped::default();
+        let visit = |rows: Vec<EmbeddingRow>| {
+            for EmbeddingRow { file, truth, embedding } in rows {
+                let truth = match matcher.as_mut().map(|matcher| matcher.match_row(&file)) {
+                    None => truth,
+                    Some(Match::Input(truth)) => truth.map(String::from),
+                    Some(Match::Nothing) => {
+                        skipped.unmatched += 1;
+                        continue;
+                    }
+                    Some(Match::Repeated | Match::Ambiguous) => {
+                        return Err(ExamplesError::Ambiguous(redact(&file)).into());
+                    }
+                };
+                match (truth.filter(|truth| !truth.trim().is_empty()), embedding) {
+                    (Some(truth), Ok(mut embedding)) => {
+                        // A linear head takes unit vectors.
+                        normalize(&mut embedding);
+                        examples.push(Example { file, truth, embedding });
+                    }
+                    (None, Ok(_)) => skipped.unlabelled += 1,
+                    (truth, Err(_)) => {
+                        skipped.errors += 1;
+                        skipped.labelled_errors += u64::from(truth.is_some());
+                        expected.extend(truth);
+                    }
+                }
+            }
+            Ok(())
+        };
+        self.scan("reading the table", |rows| rows, visit)?;
+        if examples.is_empty() {
+            return Err(match dataset {
+                Some(dataset) => {
+                    ExamplesError::NoMatch(self.name.clone(), dataset.name().into()).into()
+                }
+                None => ExamplesError::NoLabels(self.name.clone()).into(),
+            });
+        }
+        skipped.announce();
+        if let Some(dataset) = dataset {
+            self.warn_of_changes(dataset, examples.len() as u64 + skipped.labelled_errors);
+        }
+        // The folds must not depend on the order of the parts.
+        examples.sort_by(|a, b| a.file.cmp(&b.file));
+        Ok(examples)
+    }
+
+    /// Warns if `dataset` has changed since the table was computed. `matched` is the number of rows
+    /// that have got a true label from it.
+    fn warn_of_changes(&self, dataset: &LabelledDataset, matched: u64) {
+        if let missing @ 1.. = dataset.truth().labelled().saturating_sub(matched) {
+            let images = counted(missing, "labelled image");
+            notice(&format!("warning: {} lacks {images}: run its job again", self.name));
+        }
+        if let Some(file) = self.table.modified_ms().and_then(|time| dataset.find_newer_file(time))
+        {
+            notice(&format!(
+                "warning: the dataset's file {file:?} is newer than the table. If images were \
+                 replaced or reordered, their labels are wrong: run the table's job again"
+            ));
+        }
+    }
+
+    /// Renders the report of the linear probe `name`, with the images of `dataset` if that is given.
+    pub(crate) fn render_probe(
+        &self,
+        name: &ModelName,
+        dataset: Option<LabelledDataset>,
+        validation: &Validation,
+    ) -> Result<String, CommandError> {
+        let mut images = match dataset {
+            Some(dataset) => Some(dataset.into_images()),
+            None => self.open_images(None, None)?,
+        };
+        Ok(render_probe(&mut images, &self.summary(name.as_str()), validation))
+    }
+}
+
+/// The numbers of the rows that are no examples.
+#[derive(Default)]
+struct Skipped {
+    unmatched: u64,
+    unlabelled: u64,
+    errors: u64,
+    /// The number of error rows that have a true label.
+    labelled_errors: u64,
+}
+
+impl Skipped {
+    fn announce(&self) {
+        for (count, noun, reason) in [
+            (self.unmatched, "row", " without an image in the dataset"),
+            (self.unlabelled, "image", " without a class"),
+            (self.errors, "error row", ""),
+        ] {
+            if count > 0 {
+                notice(&format!("skipped {}{reason}", counted(count, noun)));
+            }
+        }
+    }
+}
+
+/// Why a linear probe cannot be trained on a table.
+#[derive(Debug, thiserror::Error)]
+enum ExamplesError {
+    #[error(
+        "{0} holds no true labels: add `--dataset DATASET`, with the labelled images from which the \
+         table was computed"
+    )]
+    NoLabels(String),
+    #[error(
+        "no result of {0} has a true label in {1}: give --dataset exactly what you gave `infer`, \
+         with one subdirectory per class or a labels.csv"
+    )]
+    NoMatch(String, String),
+    #[error(
+        "several rows or images are named {0:?}, so their labels cannot be told apart: use a table \
+         of only one dataset"
+    )]
+    Ambiguous(String),
+    #[error(
+        "{1} has computed {0}, which would lose its model if you replaced {1}: choose another name"
+    )]
+    OwnTable(String, ModelName),
+    #[error(
+        "{0} was computed with --output, but a classifier takes the model's usual embedding: compute \
+         the table without that option"
+    )]
+    OtherOutput(String),
+}
+
+impl Failure for ExamplesError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
+}

@@ -1,0 +1,324 @@
+//! Where `infer` and `results` write their table: to standard output, a pipe, or a file that
+//! appears complete or not at all.
+
+use std::fs::{File, Metadata};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use dlc_client::jobs::JobResults;
+use dlc_client::{ClientError, ErrorKind};
+use dlc_os::atomic_file::{AtomicFile, WriteError};
+use dlc_os::signals::Interruptible;
+use dlc_os::{links, parent, progress};
+use dlc_protocol::model::ModelKey;
+use dlc_protocol::results::Row;
+use dlc_rows::{Schema, TableFormat, TableLayout, TableWriter};
+
+use crate::error::Failure;
+use crate::output::output_file::{self, Origin};
+use crate::{Caller, CommandError};
+
+/// The path that means standard output.
+pub(crate) const STDOUT: &str = "-";
+
+/// Returns whether `word` looks like a value of `--out`.
+pub(crate) fn is_table_path(word: &str) -> bool {
+    word == STDOUT || word.ends_with('/') || TableFormat::of_path(word.as_ref()).is_ok()
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PathKind {
+    Stdout,
+    /// A named pipe or a character device.
+    Pipe,
+    File,
+}
+
+/// The destination of a table, before it is opened.
+pub(crate) struct TablePath<'a> {
+    path: &'a str,
+    kind: PathKind,
+    pub(crate) format: TableFormat,
+}
+
+impl<'a> TablePath<'a> {
+    /// Classifies `path`, and determines the format from its extension. A stream without an
+    /// extension gets CSV, or JSON Lines with `--json`.
+    ///
+    /// # Errors
+    /// The extension names no format.
+    pub(crate) fn new(path: &'a str, caller: &Caller) -> Result<TablePath<'a>, CommandError> {
+        // This guard warns the user if the file system hangs.
+        let _watch = progress::watch(path.as_ref());
+        let kind = match std::fs::metadata(path) {
+            _ if path == STDOUT => PathKind::Stdout,
+            Ok(found) if is_stdout(&found) => PathKind::Stdout,
+            Ok(found) if is_pipe(&found) => PathKind::Pipe,
+            Ok(found) if found.is_dir() => return Err(WriteError::IsDirectory(path.into()).into()),
+            _ => PathKind::File,
+        };
+        let format = if kind == PathKind::File || Path::new(path).extension().is_some() {
+            TableFormat::of_path(path.as_ref())?
+        } else if caller.wants_json {
+            TableFormat::JsonLines
+        } else {
+            TableFormat::Csv
+        };
+        Ok(TablePath { path, kind, format })
+    }
+
+    /// Returns the path, if it names a regular file.
+    pub(crate) fn file(&self) -> Option<&'a Path> {
+        (self.kind == PathKind::File).then_some(Path::new(self.path))
+    }
+
+    /// Checks the destination before the model is prepared. `schema` has the columns known so far.
+    /// Fails only if [`TablePath::open`] would fail whatever further columns the model adds.
+    ///
+    /// # Errors
+    /// As for [`TablePath::open`].
+    pub(crate) fn check(&self, schema: Schema) -> Result<(), CommandError> {
+        TableLayout::new(self.format, schema)?;
+        if self.kind == PathKind::File {
+            output_file::prepare(self.path, |file, origin| {
+                origin == Origin::Recorded || dlc_rows::may_be_table(file, self.format)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the table can be written. For a named pipe, this waits for its reader.
+    ///
+    /// # Errors
+    /// The format cannot hold the columns, or the destination is not writable, or is an existing
+    /// file other than an unedited table that dlc has written.
+    pub(crate) fn open(self, schema: Schema) -> Result<TableOutput, CommandError> {
+        TableLayout::new(self.format, schema.clone())?;
+        let destination = match self.kind {
+            PathKind::Stdout => Destination::Stdout,
+            PathKind::Pipe => {
+                Destination::Pipe { path: self.path.into(), pipe: open_pipe(self.path)? }
+            }
+            PathKind::File => {
+                let is_table = |file, origin| {
+                    origin == Origin::Recorded || dlc_rows::is_table(file, self.format, &schema)
+                };
+                Destination::File(output_file::prepare(self.path, is_table)?.into())
+            }
+        };
+        Ok(TableOutput { format: self.format, destination })
+    }
+}
+
+fn is_pipe(found: &Metadata) -> bool {
+    found.file_type().is_fifo() || found.file_type().is_char_device()
+}
+
+/// Opens a named pipe or a character device for writing.
+fn open_pipe(path: &str) -> Result<File, WriteError> {
+    // The resolved path is of no use, because the target of `/dev/fd/63` has no path.
+    links::resolve(path.as_ref())?;
+    let failed = |error| WriteError::Io(path.into(), error);
+    let pipe = File::options().write(true).open(path).map_err(failed)?;
+    // Another user may have replaced the pipe with a link to a file since the check.
+    if !is_pipe(&pipe.metadata().map_err(failed)?) {
+        return Err(failed(io::Error::other("it is no longer a pipe")));
+    }
+    Ok(pipe)
+}
+
+/// Recognizes `/dev/stdout` and its aliases, also if they lead to a regular file.
+fn is_stdout(found: &Metadata) -> bool {
+    let stdout = rustix::fs::fstat(rustix::stdio::stdout());
+    stdout.is_ok_and(|stat| stat.st_dev == found.dev() && stat.st_ino == found.ino())
+}
+
+enum Destination {
+    Stdout,
+    Pipe { path: String, pipe: File },
+    File(Box<AtomicFile>),
+}
+
+/// A destination that is ready for a table.
+pub(crate) struct TableOutput {
+    format: TableFormat,
+    destination: Destination,
+}
+
+impl TableOutput {
+    /// Writes the rows of an ended job.
+    ///
+    /// # Errors
+    /// The format cannot hold the columns, the rows cannot be read or written, or the user
+    /// interrupts. An earlier file then stays in place.
+    pub(crate) fn write(
+        self,
+        JobResults { summary, mut rows }: JobResults,
+        caller: &mut Caller,
+    ) -> Result<WrittenTable, CommandError> {
+        // The types of the kept columns are known only once the job has ended.
+        let mut table = self.begin(rows.table_schema()?, &rows.model, caller)?;
+        let bar = progress::files(summary.rows, "writing");
+        for row in bar.wrap_iter(&mut rows) {
+            table.write_row(&row?)?;
+        }
+        let written = table.finish(|writer| {
+            writer.record_labels(&summary.labels);
+            writer.record_options(&summary.spec.output);
+            writer.record_model(rows.model_record(&summary.spec));
+            writer.describe_coverage(summary.skipped, summary.is_complete);
+        });
+        bar.finish_and_clear();
+        written
+    }
+
+    /// Begins a table with the rows of `model`.
+    ///
+    /// # Errors
+    /// The format cannot hold the columns, or the file cannot be created.
+    pub(crate) fn begin<'a>(
+        self,
+        schema: Schema,
+        model: &ModelKey,
+        caller: &'a mut Caller,
+    ) -> Result<OpenTable<'a>, CommandError> {
+        let interruptible = Interruptible::begin();
+        let layout = TableLayout::new(self.format, schema)?;
+        let file = match &self.destination {
+            Destination::File(target) => std::path::absolute(target.path()).ok(),
+            Destination::Stdout | Destination::Pipe { .. } => None,
+        };
+        let sink = match self.destination {
+            Destination::Stdout => Sink::Stdout { print: &mut *caller.print },
+            Destination::Pipe { path, pipe } => Sink::Pipe { path, pipe },
+            Destination::File(target) => Sink::File { file: target.create()?, target },
+        };
+        let sink = MeasuredSink { sink, bytes: 0, footer_bytes: 0 };
+        Ok(OpenTable { writer: TableWriter::new(sink, layout, model), file, interruptible })
+    }
+}
+
+/// A table that is being written. If it is dropped, an earlier file stays in place.
+pub(crate) struct OpenTable<'a> {
+    writer: TableWriter<MeasuredSink<'a>>,
+    file: Option<PathBuf>,
+    interruptible: Interruptible,
+}
+
+impl<'a> OpenTable<'a> {
+    /// Appends a row, unless the user has interrupted the command.
+    pub(crate) fn write_row(&mut self, row: &Row) -> Result<(), CommandError> {
+        self.interruptible.check().map_err(ClientError::from)?;
+        self.writer.write_row(row).map_err(unwrap_error)
+    }
+
+    /// Lets `annotate` add the metadata, and completes the table.
+    pub(crate) fn finish(
+        mut self,
+        annotate: impl FnOnce(&mut TableWriter<MeasuredSink<'a>>),
+    ) -> Result<WrittenTable, CommandError> {
+        annotate(&mut self.writer);
+        let rows = self.writer.row_count();
+        let MeasuredSink { sink, bytes, footer_bytes } =
+            self.writer.finish().map_err(unwrap_error)?;
+        Ok(WrittenTable { path: sink.commit()?, file: self.file, rows, bytes, footer_bytes })
+    }
+}
+
+/// An open destination.
+enum Sink<'a> {
+    Stdout { print: &'a mut dyn FnMut(&[u8]) -> io::Result<()> },
+    Pipe { path: String, pipe: File },
+    File { target: Box<AtomicFile>, file: File },
+}
+
+impl Sink<'_> {
+    fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), CommandError> {
+        match self {
+            Sink::Stdout { print } => {
+                progress::suspend(|| print(bytes)).map_err(CommandError::from_stdout)
+            }
+            Sink::Pipe { path, pipe } => {
+                Ok(pipe.write_all(bytes).map_err(|error| WriteError::Io(path.clone(), error))?)
+            }
+            Sink::File { target, file } => {
+                let _watch = progress::watch(target.display_path.as_ref());
+                Ok(file.write_all(bytes).map_err(|error| target.error(error))?)
+            }
+        }
+    }
+
+    /// Completes the output, and returns its path unless it is standard output.
+    fn commit(self) -> Result<Option<String>, WriteError> {
+        match self {
+            Sink::Stdout { .. } => Ok(None),
+            Sink::Pipe { path, .. } => Ok(Some(path)),
+            Sink::File { target, file } => {
+                let _watch = progress::watch(target.display_path.as_ref());
+                output_file::commit(&target, &file)?;
+                Ok(Some(target.display_path.clone()))
+            }
+        }
+    }
+}
+
+/// Measures what is written to a [`Sink`]. Its I/O errors wrap a [`CommandError`].
+pub(crate) struct MeasuredSink<'a> {
+    sink: Sink<'a>,
+    bytes: u64,
+    footer_bytes: u64,
+}
+
+impl Write for MeasuredSink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.sink.write_chunk(bytes).map_err(io::Error::other)?;
+        self.bytes += bytes.len() as u64;
+        // A Parquet file ends with the length of its footer and with its magic number. The encoder
+        // returns the whole footer at once.
+        let length = bytes.strip_suffix(b"PAR1").and_then(<[u8]>::last_chunk);
+        self.footer_bytes = length.map_or(0, |length| u32::from_le_bytes(*length).into());
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Recovers the `CommandError` that `MeasuredSink` has wrapped in `error`. Any other error comes
+/// from the table's encoder.
+fn unwrap_error(error: io::Error) -> CommandError {
+    error.downcast().unwrap_or_else(|error| EncodeError(error).into())
+}
+
+/// A complete table.
+pub(crate) struct WrittenTable {
+    /// The table's path. `None` if the table went to standard output, where nothing may follow it.
+    pub(crate) path: Option<String>,
+    /// The absolute path of the table, if it is a regular file.
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) rows: u64,
+    pub(crate) bytes: u64,
+    /// The size of the Parquet footer, which `bytes` includes. 0 for other formats.
+    pub(crate) footer_bytes: u64,
+}
+
+impl WrittenTable {
+    /// Returns the path to show to the user. When the Python package runs the command, the path is a
+    /// temporary file that means nothing to them.
+    pub(crate) fn shown_path(&self) -> Option<&str> {
+        self.path.as_deref().filter(|_| !parent::is_program())
+    }
+}
+
+/// The encoder of a table failed.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot encode the table: {0}: report this as a bug")]
+pub(crate) struct EncodeError(pub(crate) io::Error);
+
+impl Failure for EncodeError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Internal
+    }
+}

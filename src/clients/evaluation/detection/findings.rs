@@ -1,0 +1,171 @@
+//! Puts the evaluation of a detection job into words, for the terminal and for the report.
+
+use dlc_os::terminal::counted;
+
+use super::precision::DETECTIONS_MAX;
+use super::{
+    Annotations, ClassPrecision, Comparison, Metrics, Mismatches, Overview, Pitfalls,
+    THRESHOLD_MAX, Tally, drawn_confidence_min, threshold,
+};
+use crate::spelling::list_labels;
+use crate::summary::RowsSummary;
+
+/// Says how much a job without annotations has detected.
+pub fn overview_headline(summary: &RowsSummary, overview: &Overview) -> String {
+    format!(
+        "{} with a confidence of at least {} in {}",
+        counted(overview.boxes.values().sum(), "detection"),
+        drawn_confidence_min(summary),
+        counted(summary.rows - overview.errors.count, "image"),
+    )
+}
+
+/// Returns warnings about what the counts of detections in `overview` leave out: error rows, and
+/// the inputs that an incomplete job has not reached.
+pub fn overview_warnings(summary: &RowsSummary, overview: &Overview) -> Vec<String> {
+    let mut warnings = summary.warnings.clone();
+    warnings.extend(describe(&overview.errors, "Not shown", "error row", ""));
+    warnings
+}
+
+/// Formats an average precision (0 to 1) with three decimals, or as `-` if it is `None`.
+pub fn ratio(value: impl Into<Option<f64>>) -> String {
+    value.into().map_or("-".into(), |value| format!("{value:.3}"))
+}
+
+/// Returns the first line of the evaluation.
+pub fn headline(comparison: &Comparison) -> String {
+    match comparison.metrics.map {
+        Some(map) => format!("mAP: {} (COCO, IoU 0.50 to 0.95)", ratio(map)),
+        None => "No mAP: the evaluated images have no annotated objects.".into(),
+    }
+}
+
+/// Returns the lines that follow the mAP: the AP by IoU threshold and by object size, and the
+/// numbers of evaluated images and boxes.
+pub fn details(comparison: &Comparison) -> Vec<String> {
+    let Metrics { map50, map75, small, medium, large, .. } = comparison.metrics;
+    let [map50, map75, small, medium, large] = [map50, map75, small, medium, large].map(ratio);
+    vec![
+        format!("AP50: {map50}, AP75: {map75}; small: {small}, medium: {medium}, large: {large}"),
+        format!(
+            "Evaluated: {} with {} and {}.",
+            counted(comparison.images, "image"),
+            counted(objects(comparison), "annotated object"),
+            counted(comparison.detections, "detection"),
+        ),
+    ]
+}
+
+/// Returns the number of true boxes in the evaluated images, without crowd regions.
+pub fn objects(comparison: &Comparison) -> u64 {
+    comparison.classes.iter().map(|class| class.support).sum()
+}
+
+/// Returns the reasons why the measured mAP may misrepresent the model on this dataset.
+pub fn warnings(
+    summary: &RowsSummary,
+    annotations: &Annotations,
+    comparison: &Comparison,
+) -> Vec<String> {
+    let mut warnings = summary.warnings.clone();
+    let threshold = threshold(summary);
+    if threshold > THRESHOLD_MAX {
+        warnings.push(format!(
+            "The mAP is understated, because the job kept only boxes with a confidence of at least \
+             {threshold}: run `infer` with --threshold 0."
+        ));
+    }
+    warnings.extend(pitfall_warnings(&comparison.pitfalls));
+    warnings.extend(image_warnings(&comparison.mismatches));
+    if annotations.orphans > 0 {
+        warnings.push(format!(
+            "Not counted: {} whose image_id or category_id the file does not list.",
+            counted(annotations.orphans, "annotation")
+        ));
+    }
+    warnings.extend(label_warnings(summary, comparison));
+    warnings
+}
+
+fn pitfall_warnings(pitfalls: &Pitfalls) -> Vec<String> {
+    let in_pixels = "`bbox` must be [x, y, width, height] in pixels";
+    let limit = format!(
+        "COCO's metric counts only {DETECTIONS_MAX} detections per image and class, so cut such \
+         images into parts"
+    );
+    let causes = [
+        (
+            &pitfalls.rotated,
+            "rotated true boxes",
+            "COCO's metric ignores the rotation, so annotate the upright boxes around them",
+        ),
+        (&pitfalls.fractional_truths, "true boxes that look like fractions", in_pixels),
+        (
+            &pitfalls.fractional_detections,
+            "detections that look like fractions",
+            "a row's `box` must be in pixels",
+        ),
+        (&pitfalls.overhanging, "true boxes far beyond the edge", in_pixels),
+        (&pitfalls.crowded, "too many objects", &limit),
+    ];
+    let mut warnings = Vec::new();
+    for (tally, cause, remedy) in causes {
+        let warning = describe(tally, "The mAP may be wrong", "image", &format!(" with {cause}"));
+        warnings.extend(warning.map(|warning| format!("{warning} Note that {remedy}.")));
+    }
+    warnings
+}
+
+fn image_warnings(mismatches: &Mismatches) -> impl Iterator<Item = String> {
+    let Mismatches { missing, unannotated, ambiguous, repeated, errors, resized, .. } = mismatches;
+    let warnings = [
+        describe(missing, "Not counted", "annotated image", " without a row"),
+        describe(unannotated, "Not counted", "row", " without an entry in the annotations"),
+        describe(ambiguous, "Not counted", "row", " with another path and a repeated base name"),
+        describe(repeated, "Not counted", "row", " of an image that has an earlier row"),
+        describe(errors, "Counted as no detections", "error row", ""),
+        describe(resized, "Possibly resized or rotated", "image", " not of the annotated size"),
+    ];
+    warnings.into_iter().flatten()
+}
+
+fn describe(tally: &Tally, effect: &str, noun: &str, cause: &str) -> Option<String> {
+    let Tally { count, example } = tally;
+    (*count > 0)
+        .then(|| format!("{effect}: {}{cause}, such as {example:?}.", counted(*count, noun)))
+}
+
+fn label_warnings(summary: &RowsSummary, comparison: &Comparison) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if !summary.output.classes.is_empty() {
+        let kept = Vec::from_iter(summary.output.classes.iter().map(String::as_str));
+        warnings.push(format!(
+            "--classes has kept only {}, so the AP of any other class is 0, and lowers the mAP.",
+            list_labels(&kept, &[])
+        ));
+    }
+    let unknown = unknown_labels(summary, comparison);
+    if !unknown.is_empty() {
+        warnings.push(format!(
+            "{}: {}. Labels must match exactly, so their AP is 0.",
+            summary.describe_lack(unknown.len()),
+            list_labels(&unknown, summary.classes.labels())
+        ));
+    }
+    let foreign = &comparison.mismatches.foreign_labels;
+    if !foreign.is_empty() {
+        warnings.push(format!(
+            "Not counted: {} with a label that is no category of the annotations: {}.",
+            counted(foreign.values().sum(), "detection"),
+            list_labels(&Vec::from_iter(foreign.keys().map(String::as_str)), &[])
+        ));
+    }
+    warnings
+}
+
+/// Returns the labels of the annotated classes that are not among the model's labels.
+pub fn unknown_labels<'a>(summary: &RowsSummary, comparison: &'a Comparison) -> Vec<&'a str> {
+    let is_unknown = |class: &&ClassPrecision| !summary.classes.labels().contains(&class.label);
+    comparison.classes.iter().filter(is_unknown).map(|class| class.label.as_str()).collect()
+}

@@ -1,0 +1,60 @@
+//! The report of a job that is not a detection job: some results, and the first errors.
+
+use askama::Template;
+use dlc_os::terminal::counted;
+use dlc_protocol::model::OutputKind;
+use dlc_protocol::source::address::redact;
+
+use super::embeddings::{EmbeddingSections, RandomSample};
+use super::labels::LabelSections;
+use super::page::{self, Head};
+use crate::job::EndedJob;
+use crate::tile::{Figure, Size, Tile};
+
+const IMAGES_MAX: u64 = 48;
+const ERRORS_MAX: usize = 10;
+
+#[derive(Template)]
+#[template(path = "sample.html")]
+struct SampleReport<'a> {
+    head: Head<'a>,
+    labels: Option<LabelSections<'a>>,
+    /// For a job of embeddings, these sections replace `figures`.
+    embeddings: Option<EmbeddingSections>,
+    figures: Vec<Figure>,
+    error_count: u64,
+    errors: Vec<String>,
+}
+
+/// Renders evenly spaced rows, because the first rows often come from a single directory.
+pub(super) fn render<J: EndedJob>(
+    job: &mut J,
+    head: Head,
+    labels: Option<LabelSections>,
+) -> Result<String, J::Error> {
+    let summary = head.summary;
+    let output = &summary.output;
+    let mut embeddings = (output.kind == OutputKind::Embedding).then(RandomSample::default);
+    let mut tiles = Vec::new();
+    let mut errors = Vec::new();
+    let mut error_count = 0;
+    let mut position = 0;
+    job.for_each_row("sampling", |row| {
+        position += 1;
+        if let Err(error) = row.outcome.row() {
+            error_count += 1;
+            if errors.len() < ERRORS_MAX {
+                errors.push(format!("{}: {error}", redact(&row.file)));
+            }
+        } else if let Some(embeddings) = &mut embeddings {
+            embeddings.add(row);
+        } else if (tiles.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
+            // The sample has fallen behind an even spread of `IMAGES_MAX` rows over the table.
+            tiles.push(Tile::new(row, output));
+        }
+        Ok(())
+    })?;
+    let embeddings = embeddings.map(|sample| EmbeddingSections::new(job, sample, output));
+    let figures = page::draw(job, &tiles, Size::Small);
+    Ok(page::render(&SampleReport { head, labels, embeddings, figures, error_count, errors }))
+}

@@ -1,0 +1,42 @@
+//! Encodes rows as a part.
+
+use std::sync::Arc;
+
+use dlc_model::postprocess::{self, embedding};
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::results::Row;
+use dlc_rows::TableWriter;
+use dlc_tables::{Cause, Encoder, TableLayout};
+
+use super::cancellation::Cancellation;
+
+#[derive(Default)]
+pub(super) struct PartEncoder {
+    pub(super) cancellation: Cancellation,
+    /// The model's class names, to be recorded in the parts of a table written with `--out DIR/`.
+    pub(super) labels: Option<Arc<[String]>>,
+}
+
+impl Encoder for PartEncoder {
+    fn embedding_length(&self, output: &OutputSpec, row: &Row) -> Option<u32> {
+        embedding::length(output, &row.outcome)
+    }
+
+    fn encode(&self, layout: TableLayout, preamble: &[u8], rows: &[Row]) -> Result<Vec<u8>, Cause> {
+        let mut schema = postprocess::schema(layout.output);
+        if let Some(length) = layout.embedding_length {
+            embedding::fix_length(&mut schema, length);
+        }
+        let mut table = TableWriter::with_preamble(Vec::new(), schema, layout.model, preamble);
+        if let Some(labels) = &self.labels {
+            table.record_labels(labels);
+        }
+        table.record_model(layout.model_record);
+        let mut meter = self.cancellation.meter();
+        for row in rows {
+            meter.check()?;
+            table.write_row(row)?;
+        }
+        Ok(table.finish()?)
+    }
+}

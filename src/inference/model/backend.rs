@@ -1,0 +1,122 @@
+//! The interface between a node and its inference backends.
+//!
+//! `dlc_runners` implements these traits, and `bin/node.rs` passes the implementation to the
+//! daemon. The daemon's tests use a stub, so they start no runner processes.
+
+mod bfloat16;
+mod device;
+mod error;
+mod runtime;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dlc_image::InputImage;
+use dlc_protocol::model::precision::Arithmetic;
+
+pub use self::bfloat16::{Bfloat16Backend, Bfloat16Obstacle};
+pub use self::device::{Device, GpuError, UnknownDevice};
+pub use self::error::{BackendError, SignatureError, WeightsError};
+pub use self::runtime::Runtime;
+use crate::manifest::Manifest;
+use crate::tensor::NamedTensors;
+use crate::weights::WeightsFile;
+
+/// Creates a [`Backend`] for each model that a node loads.
+pub trait BackendLoader: Send {
+    /// Loads a model, and tests it with a warm-up unless an earlier load has. Models with
+    /// the same weights may share a backend. Replaces an
+    /// [`Activation::Auto`](crate::manifest::Activation::Auto) in `manifest` if the warm-up shows
+    /// whether that output holds logits or probabilities.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the weights are invalid, do not match the manifest, or do not fit in memory.
+    fn load(
+        &mut self,
+        manifest: &mut Manifest,
+        weights: &WeightsFile,
+    ) -> Result<Arc<dyn Backend>, BackendError>;
+
+    /// Loads a model once more, in bfloat16. The caller still holds the result of
+    /// [`BackendLoader::load`] for the same `manifest` and `weights`.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless bfloat16 works on this machine, and is clearly faster.
+    fn load_bfloat16(
+        &mut self,
+        _manifest: &Manifest,
+        _weights: &WeightsFile,
+    ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
+        Err(Bfloat16Obstacle::NoInstructions)
+    }
+
+    /// Returns whether a model whose weights file has this size is certain to fit in memory.
+    fn has_room_for(&self, weights_bytes: u64) -> bool;
+
+    /// Returns the number of images that this machine processes in parallel.
+    fn parallelism(&self) -> u16;
+}
+
+/// Where a loaded model runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// The number of runners: one on the CPU, or one per GPU.
+    pub runners: usize,
+    /// The number of images with which a call of [`Backend::run`] is efficient. At least 1.
+    pub batch_size: usize,
+    /// Whether the model runs on GPUs.
+    pub is_on_gpu: bool,
+    /// A description of the devices, such as `CUDA, 2 x NVIDIA L4`. In messages, it follows the
+    /// words "runs on".
+    pub description: String,
+}
+
+/// A loaded model, ready for inference. Concurrent calls are spread over the subprocesses that run
+/// it.
+pub trait Backend: Send + Sync {
+    /// Runs the model on a batch, and returns the tensors named in `outputs` for each image.
+    ///
+    /// The manifest lists the names. The shapes and values are untrusted.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the whole batch if a name is unknown, if the runtime reports an error, or if the
+    /// model exceeds its time or memory limit. The error is untrusted too, and does not say
+    /// whether the images are at fault: see [`Backend::check_health`].
+    fn run(
+        &self,
+        images: &[InputImage],
+        outputs: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError>;
+
+    /// Runs the test image, which the model has passed in its warm-up, on each runner.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a runner is broken. That runner is ended, so that the model must be reloaded.
+    fn check_health(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    /// Returns the devices that run the model, and its preferred batch size.
+    fn placement(&self) -> &Placement;
+
+    /// Returns the type of the numbers with which the runners compute.
+    fn arithmetic(&self) -> Arithmetic {
+        Arithmetic::Float32
+    }
+
+    /// Returns the time spent on inference so far, averaged over the subprocesses that run the
+    /// model.
+    fn busy_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Returns whether a subprocess that runs the model has exited, in which case the model must be
+    /// reloaded.
+    fn has_exited(&self) -> bool {
+        false
+    }
+}

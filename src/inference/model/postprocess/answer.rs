@@ -1,0 +1,56 @@
+//! The rows of a job that calls an endpoint: the fields of the answer, and its tokens.
+//!
+//! No tensors are involved, so there is no [`Postprocessor`](super::Postprocessor).
+
+use dlc_protocol::job::OutputSpec;
+use dlc_protocol::outcome::Outcome;
+use dlc_protocol::source::kept::KeptType;
+use dlc_rows::{Column, ColumnType, Record, Schema, Value};
+
+use super::extras::FIRST_POSITION_MIN;
+
+/// The columns with the tokens of a call, as its server has counted them.
+pub const TOKEN_COLUMNS: [&str; 2] = ["input_tokens", "output_tokens"];
+/// The names that no field of an answer may have.
+pub const RESERVED_COLUMNS: [&str; 4] = ["file", "error", TOKEN_COLUMNS[0], TOKEN_COLUMNS[1]];
+/// The position of the answer's first field in a row. The value of `--metadata` comes just before.
+const FIRST_POSITION: usize = FIRST_POSITION_MIN + 1;
+
+pub(super) fn schema(spec: &OutputSpec) -> Schema {
+    let fields = spec.answer.iter().map(|(name, kind)| (name.as_str(), column_type(kind)));
+    let tokens = TOKEN_COLUMNS.map(|name| (name, ColumnType::Integer));
+    let mut columns = Vec::new();
+    for (name, kind) in fields.chain(tokens) {
+        columns.push(Column::new(name, FIRST_POSITION + columns.len(), kind));
+    }
+    Schema::new(columns)
+}
+
+fn column_type(kind: &KeptType) -> ColumnType {
+    let nullable = |kind| ColumnType::Optional(column_type(kind).into());
+    match kind {
+        KeptType::Boolean => ColumnType::Boolean,
+        KeptType::Integer => ColumnType::Integer,
+        KeptType::Double => ColumnType::Double,
+        KeptType::List(element) => ColumnType::list(nullable(element)),
+        KeptType::Struct(fields) => ColumnType::Struct(
+            fields.iter().map(|(name, kind)| (name.clone(), nullable(kind))).collect(),
+        ),
+        // The only other type in a JSON Schema is null, which any column can hold.
+        _ => ColumnType::Text,
+    }
+}
+
+/// Returns the row of an answer with these `fields`. `tokens` has the values of [`TOKEN_COLUMNS`],
+/// if the server has reported them.
+pub fn row(fields: Vec<Value>, tokens: [Option<u64>; 2], metadata: Option<Value>) -> Outcome {
+    let mut values = vec![Value::Null; FIRST_POSITION_MIN];
+    values.push(metadata.unwrap_or(Value::Null));
+    values.extend(fields);
+    for count in tokens {
+        values.push(
+            count.and_then(|count| count.try_into().ok()).map_or(Value::Null, Value::Integer),
+        );
+    }
+    Record(values).encode()
+}

@@ -1,0 +1,108 @@
+//! Finds the class of a model that a dataset's true label stands for.
+//!
+//! Most datasets spell a class as the model does. But an ImageNet model calls a class "tench, Tinca
+//! tinca", and the directory of its images is named `tench` or `n01440764`.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::LazyLock;
+
+/// The name of each class of ImageNet-1k, by its WordNet id. If two classes share a name, one of them
+/// has a more specific name before it, and a `|` between the two.
+static IMAGENET: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
+    let lines = include_str!("../../../../models/imagenet-classes.txt").lines();
+    lines.map(|line| line.split_once(' ').expect("a line has an id and a name")).collect()
+});
+
+/// The labels of a model, by the names that a dataset may have for them.
+pub struct ClassNames<'a> {
+    labels: HashSet<&'a str>,
+    /// The label with each first name, or `None` if different labels share that name.
+    by_first_name: HashMap<String, Option<&'a str>>,
+}
+
+impl<'a> ClassNames<'a> {
+    /// Indexes a model's `labels`. A model without labels predicts the numbers of its classes.
+    pub fn new(labels: impl IntoIterator<Item = &'a String>) -> ClassNames<'a> {
+        let labels: HashSet<&str> = labels.into_iter().map(String::as_str).collect();
+        let mut by_first_name = HashMap::new();
+        for label in &labels {
+            let entry = by_first_name.entry(first_name(label));
+            entry.and_modify(|shared| *shared = None).or_insert(Some(*label));
+        }
+        ClassNames { labels, by_first_name }
+    }
+
+    /// Returns the model's label for the true label `truth`, or `None` if it lacks that class.
+    pub fn find<'b>(&'b self, truth: &'b str) -> Option<&'b str> {
+        if self.labels.is_empty() {
+            let is_number = truth.parse::<u32>().is_ok_and(|number| number.to_string() == truth);
+            return is_number.then_some(truth);
+        }
+        let mut synonyms = IMAGENET.get(truth).into_iter().flat_map(|names| names.split('|'));
+        self.find_by_name(truth).or_else(|| synonyms.find_map(|name| self.find_by_name(name)))
+    }
+
+    fn find_by_name(&self, name: &str) -> Option<&'a str> {
+        match self.labels.get(name) {
+            Some(label) => Some(label),
+            None => *self.by_first_name.get(&name.replace('_', " "))?,
+        }
+    }
+
+    /// Returns the model's label for the true label `truth`, or else `truth` itself.
+    pub fn translate<'b>(&'b self, truth: &'b str) -> &'b str {
+        self.find(truth).unwrap_or(truth)
+    }
+}
+
+/// Returns the first of the synonyms in `label`, with spaces between its words.
+fn first_name(label: &str) -> String {
+    // The lists of Caffe and of the ONNX model zoo put the WordNet id before the synonyms.
+    let synonyms = match label.split_once(' ') {
+        Some((id, synonyms)) if IMAGENET.contains_key(id) => synonyms,
+        _ => label,
+    };
+    synonyms.split(", ").next().unwrap_or_default().replace('_', " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn find(labels: &[&str], truth: &str) -> Option<String> {
+        let labels = Vec::from_iter(labels.iter().map(|label| label.to_string()));
+        ClassNames::new(&labels).find(truth).map(String::from)
+    }
+
+    #[test]
+    fn a_class_of_imagenet_is_found_by_its_id_and_by_its_first_name() {
+        for label in [
+            "great white shark",
+            "great_white_shark",
+            "great white shark, white shark, man-eater",
+            "n01484850 great white shark, white shark",
+        ] {
+            for truth in [label, "n01484850", "great white shark", "great_white_shark"] {
+                assert_eq!(find(&["tench", label], truth).as_deref(), Some(label), "{truth}");
+            }
+            assert_eq!(find(&["tench", label], "shark"), None);
+        }
+        assert_eq!(IMAGENET.len(), 1_000);
+    }
+
+    #[test]
+    fn a_name_that_two_classes_share_is_not_guessed() {
+        let labels = ["maillot", "maillot, tank suit", "crane, bird", "crane, machine"];
+        assert_eq!(find(&labels, "n03710637").as_deref(), Some("maillot"));
+        assert_eq!(find(&labels, "n03710721").as_deref(), Some("maillot, tank suit"));
+        assert_eq!(find(&labels, "crane"), None);
+        assert_eq!(find(&["crane bird", "crane"], "n02012849").as_deref(), Some("crane bird"));
+        assert_eq!(find(&["crane"], "n02012849").as_deref(), Some("crane"));
+    }
+
+    #[test]
+    fn a_model_without_labels_has_the_classes_that_are_numbers() {
+        assert_eq!(find(&[], "7").as_deref(), Some("7"));
+        assert_eq!([find(&[], "07"), find(&[], "n01484850")], [None, None]);
+    }
+}

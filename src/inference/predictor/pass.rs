@@ -1,0 +1,431 @@
+//! Runs a model over some images, batch by batch as they are decoded.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Sender;
+use dlc_image::Warning;
+use dlc_model::postprocess::StopSignal;
+use dlc_os::compute_threads;
+use dlc_protocol::metrics::stages::{Stage, StageTimes};
+use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
+use dlc_protocol::scheduler::failure::{Failure, Fault};
+use parking_lot::{Mutex, RwLock};
+
+use crate::decoder::{self, Prepared};
+use crate::extra_values::ExtraValues;
+use crate::feed::{Batch, Feed};
+use crate::model::{FailedBatch, LoadedModel, PassContext, RowSize, RowSpec, blame_image};
+use crate::precision::PrecisionChecks;
+use crate::quarantine::Quarantine;
+use crate::regions::Regions;
+
+/// The number of batches in flight per model subprocess. The subprocess computes one batch while
+/// this process postprocesses the previous batch and sends the next.
+const BATCHES_PER_RUNNER: usize = 2;
+
+/// One attempt to run a model over a set of images. One thread [runs](Pass::run) the pass while
+/// other threads push decoded images into its queue, `feed`.
+pub struct Pass {
+    /// The model that the pass runs.
+    pub model: Arc<LoadedModel>,
+    /// The queue of decoded images. The pass ends only once the queue is closed.
+    pub feed: Arc<Feed>,
+    pub(crate) spec: RowSpec,
+    image_count: usize,
+    /// How long the pass may keep starting new work, counted from its first tile or crop. The
+    /// default is no limit.
+    pub time_slice: Duration,
+    /// The signal that cancels the pass, which then drops its remaining images and returns no
+    /// outcome at all.
+    pub stop: StopSignal,
+    /// Whether oversized rows become errors. The default is [`RowSize::Any`]. The rows of tiles and
+    /// crops are always limited.
+    pub row_size: RowSize,
+    /// The pass begins no further batch once its rows have this many bytes. The default is no
+    /// limit.
+    pub row_bytes_max: usize,
+    /// What is known about bfloat16. All passes of one job should share this, so that only the
+    /// first has to check. By default, nothing is known.
+    pub checks: Arc<PrecisionChecks>,
+    /// Held by each running batch, and exclusively by a quarantined image, which must run alone.
+    running: RwLock<()>,
+    /// When the work on the first tile or crop began, which starts the time slice.
+    first_region: OnceLock<Instant>,
+}
+
+/// The results of running a model over a set of images, by image index and in no particular order.
+#[derive(Default)]
+pub struct PassResult {
+    /// The rows, and the errors that concern a single image. An image has no outcome if a runner
+    /// has broken, or if the pass has used up its time or its memory. It must then run again.
+    pub outcomes: Vec<(u32, Outcome)>,
+    /// Why a runner has broken, if one has. The caller must then load the model again.
+    pub runner_failure: Option<Failure>,
+    /// The batches whose runner has broken, until the pass has quarantined their images.
+    failed_batches: Vec<FailedBatch>,
+    /// The size of `outcomes`, in bytes.
+    row_bytes: usize,
+    /// The images that had tiles or crops left when the time slice ended. Another pass with the
+    /// same model and options continues them, if they are pushed into its feed.
+    pub unfinished: Vec<(u32, Prepared)>,
+    /// The warnings about images whose rows may mislead, by image index.
+    pub warnings: Vec<(u32, Warning)>,
+    /// For how long each stage has worked.
+    pub times: PassTimes,
+}
+
+/// The time that one pass has spent in each stage.
+#[derive(Default)]
+pub struct PassTimes {
+    /// The time spent decoding this pass's images, perhaps during earlier passes, summed over
+    /// threads.
+    own_decoding: Duration,
+    /// The time spent decoding while this pass ran, perhaps for later passes, summed over threads.
+    concurrent_decoding: Duration,
+    /// The busy time of the first model, followed by the busy time of each model of `--also`.
+    inference: Vec<Duration>,
+    /// The time from the creation of the pass until its last image was queued.
+    open_time: Duration,
+    is_on_gpu: bool,
+}
+
+impl PassTimes {
+    /// Attributes the `elapsed` time of the pass to reading, decoding, inference and waiting.
+    pub fn stages(&self, elapsed: Duration) -> StageTimes {
+        let threads = compute_threads::count() as u32;
+        // The first and the extra models work on different batches at once, so their sum can be too
+        // large.
+        let summed: Duration = self.inference.iter().sum();
+        let inference = if self.inference.len() > 1 { summed.min(elapsed) } else { summed };
+        let idle = elapsed.saturating_sub(inference.max(self.concurrent_decoding / threads));
+        let mut stages = StageTimes::default();
+        // Idle time counts as reading for as long as images were still arriving.
+        stages.add(Stage::Reading, idle.min(self.open_time));
+        stages.add(Stage::Decoding, self.own_decoding / threads);
+        stages.add(Stage::Inference, inference);
+        for (index, time) in self.inference.iter().skip(1).enumerate() {
+            let share = time.div_duration_f64(summed.max(Duration::from_nanos(1)));
+            stages.attribute_to_extra_model(index, inference.mul_f64(share));
+        }
+        stages.add(Stage::Waiting, idle.saturating_sub(self.open_time));
+        stages.is_on_gpu = self.is_on_gpu;
+        stages
+    }
+}
+
+impl Pass {
+    /// Plans the batches for up to `image_count` images. `drained` needs a capacity of 1, and gets
+    /// a message whenever the queue of decoded images may have [room](Feed::room) again.
+    pub fn new(
+        model: Arc<LoadedModel>,
+        spec: RowSpec,
+        image_count: usize,
+        drained: Sender<()>,
+    ) -> Pass {
+        let feed = Arc::new(Feed::new(model.batch_size(image_count, &spec), drained));
+        Pass {
+            model,
+            feed,
+            spec,
+            image_count,
+            time_slice: Duration::MAX,
+            stop: StopSignal::default(),
+            row_size: RowSize::Any,
+            row_bytes_max: usize::MAX,
+            checks: Arc::default(),
+            running: RwLock::default(),
+            first_region: OnceLock::new(),
+        }
+    }
+
+    /// Blocks until the queue of decoded images is closed and all its images have run. Calls
+    /// `on_batch` with the size of each batch that begins. All passes over the same inputs must get
+    /// the same `quarantine`.
+    pub fn run(
+        &self,
+        quarantine: &Mutex<Quarantine>,
+        on_batch: impl Fn(usize) + Sync,
+    ) -> PassResult {
+        let backend = &self.model.backend;
+        let earlier_decoding = decoder::total_time();
+        let earlier_inference = self.model.busy_times();
+        let result = Mutex::new(PassResult::default());
+        let work = || {
+            while let Some(batch) = self.feed.take() {
+                // The feed is still drained, because its producer waits for room.
+                if self.stop.is_raised() || !result.lock().can_take_more(self.row_bytes_max) {
+                    continue;
+                }
+                on_batch(batch.len());
+                let done = self.run_with_quarantine(batch, quarantine);
+                result.lock().merge(done);
+            }
+        };
+        let batches = self.image_count.div_ceil(self.feed.batch_size());
+        let threads = match self.spec.output.tiling {
+            // The tiles of one image keep all runners busy, and two such images may not fit into
+            // memory.
+            Some(_) => 1,
+            None => batches.min(BATCHES_PER_RUNNER * backend.placement().runners),
+        };
+        std::thread::scope(|scope| {
+            for _ in 1..threads {
+                // If a thread cannot start, the other threads take its batches.
+                let _ = std::thread::Builder::new().name("infer".into()).spawn_scoped(scope, work);
+            }
+            work();
+        });
+
+        // The errors of interrupted images say nothing about those images.
+        if self.stop.is_raised() {
+            return PassResult::default();
+        }
+        let mut result = result.into_inner();
+        result.runner_failure = self.final_failure(result.runner_failure, &quarantine.lock());
+        let remainder = self.feed.take_remainder();
+        result.outcomes.extend(remainder.failures);
+        result.times.open_time = remainder.open_time;
+        result.times.concurrent_decoding = decoder::total_time().saturating_sub(earlier_decoding);
+        for (now, earlier) in self.model.busy_times().into_iter().zip(earlier_inference) {
+            result.times.inference.push(now.saturating_sub(earlier));
+        }
+        result.times.is_on_gpu = backend.placement().is_on_gpu;
+        result
+    }
+
+    /// Returns why a runner has broken during the pass, given the `failure` of its batches.
+    fn final_failure(&self, failure: Option<Failure>, quarantine: &Quarantine) -> Option<Failure> {
+        let bfloat16_failure = self.checks.take_runner_failure();
+        let failure = match failure {
+            Some(failure) => failure,
+            // The runner has died between two batches, and its test image says how.
+            None if self.model.has_exited() => self.model.check_health().err()?.failure,
+            None => return bfloat16_failure,
+        };
+        if !quarantine.is_model_at_fault() {
+            return Some(failure);
+        }
+        let reason = format!("{failure}. Most images break its runner, so use another model");
+        Some(Failure { fault: Fault::Model, reason })
+    }
+
+    fn context(&self) -> PassContext<'_> {
+        PassContext { row_size: self.row_size, stop: &self.stop, checks: &self.checks }
+    }
+
+    /// Returns whether more work may begin: `time_slice` has not elapsed since the first tile or
+    /// crop.
+    fn has_time(&self) -> bool {
+        self.first_region.get().is_none_or(|start| start.elapsed() < self.time_slice)
+    }
+
+    /// Runs the quarantined images of `batch` one by one, after all its other images.
+    fn run_with_quarantine(&self, mut batch: Batch, quarantine: &Mutex<Quarantine>) -> PassResult {
+        let quarantined =
+            Batch::from_iter(batch.extract_if(.., |(index, _)| quarantine.lock().contains(*index)));
+        let mut result = PassResult::default();
+        if !batch.is_empty() {
+            let _with_others = self.running.read();
+            result = self.run_batch(batch);
+        }
+        for FailedBatch { indices, error } in std::mem::take(&mut result.failed_batches) {
+            quarantine.lock().admit(&indices);
+            result.runner_failure.get_or_insert(error.failure);
+        }
+        for (index, image) in quarantined {
+            let _alone = self.running.write();
+            // A runner that has broken earlier would be no evidence about this image.
+            if self.model.has_exited() || self.stop.is_raised() {
+                break;
+            }
+            result.merge(self.run_alone(index, image, quarantine));
+        }
+        let rows = result.outcomes.iter().filter(|(_, outcome)| !outcome.is_error());
+        quarantine.lock().record_rows(rows.count());
+        result
+    }
+
+    /// Runs a quarantined image, once the runners have shown that they are healthy.
+    fn run_alone(&self, index: u32, image: Prepared, quarantine: &Mutex<Quarantine>) -> PassResult {
+        let checks = quarantine.lock().checks_before(index);
+        if let Err(error) = (0..checks).try_for_each(|_| self.model.check_health()) {
+            quarantine.lock().discard_evidence(index);
+            return PassResult::failed(error.failure);
+        }
+        let mut result = self.run_batch(vec![(index, image)]);
+        if !result.outcomes.is_empty() {
+            quarantine.lock().release(index);
+        }
+        let Some(FailedBatch { error, .. }) = result.failed_batches.pop() else { return result };
+        if quarantine.lock().record_break(index, &error) {
+            result.outcomes.push((index, Outcome::Error(blame_image(&error.failure.reason))));
+        }
+        result.runner_failure = Some(Failure { fault: Fault::Input, ..error.failure });
+        result
+    }
+
+    fn run_batch(&self, mut batch: Batch) -> PassResult {
+        let mut result = PassResult::default();
+        result.times.own_decoding = batch.iter().map(|(_, image)| image.decoding).sum();
+        if !self.spec.output.has_extra_columns() {
+            self.run_first_model(batch, &mut result);
+            return result;
+        }
+
+        // An image has no extra views if an earlier pass has run the extra models on it, or if the
+        // job adds only metadata.
+        let new =
+            Batch::from_iter(batch.extract_if(.., |(_, image)| !image.extra_views.is_empty()));
+        // After the time slice, the new images get no outcome, so a later task computes them.
+        if self.has_time() {
+            batch.extend(self.run_extra_models(new, &mut result));
+        }
+        let mut waiting = BTreeMap::new();
+        for (index, image) in &mut batch {
+            waiting.insert(*index, std::mem::take(&mut image.extra_values));
+        }
+        self.run_first_model(batch, &mut result);
+        for (index, outcome) in &mut result.outcomes {
+            // An image that an extra model has refused has its error already.
+            if let Some(values) = waiting.remove(index) {
+                *outcome = self.complete(outcome.clone(), values);
+            }
+        }
+        for (index, image) in &mut result.unfinished {
+            image.extra_values = waiting.remove(index).expect("the image was in the batch");
+        }
+        result
+    }
+
+    /// Returns the images of `batch` that all models of `--also` have accepted, with their results.
+    fn run_extra_models(&self, mut batch: Batch, result: &mut PassResult) -> Batch {
+        for extra in &self.model.extras {
+            let views =
+                Vec::from_iter(batch.iter_mut().map(|(_, image)| image.extra_views.remove(0)));
+            let values = match extra.run(&views, self.context()) {
+                Ok(values) => values,
+                Err(error) => {
+                    let indices = batch.iter().map(|(index, _)| *index).collect();
+                    result.failed_batches.push(FailedBatch { indices, error });
+                    return Batch::new();
+                }
+            };
+            for ((index, mut image), value) in std::mem::take(&mut batch).into_iter().zip(values) {
+                match value {
+                    Ok(value) => {
+                        image.extra_values.results.push(value);
+                        batch.push((index, image));
+                    }
+                    Err(reason) => result.outcomes.push((index, Outcome::Error(reason))),
+                }
+            }
+        }
+        batch
+    }
+
+    /// Runs the first model on the whole images of `batch`, and then processes their tiles and
+    /// crops.
+    fn run_first_model(&self, batch: Batch, result: &mut PassResult) {
+        let mut regions = Regions::new(&self.model, &self.spec, self.context());
+        let mut indices = Vec::new();
+        let mut views = Vec::new();
+        for (index, image) in batch {
+            regions.inputs.extend(image.regions.map(|input| (index, input)));
+            let Some(view) = image.view else { continue };
+            result.warnings.extend(view.warning.map(|warning| (index, warning)));
+            indices.push(index);
+            views.push(view);
+        }
+        if !views.is_empty() && self.has_time() {
+            match self.model.run(&views, &self.spec, self.context()) {
+                Ok(outcomes) if regions.inputs.is_empty() => {
+                    result.outcomes.extend(indices.into_iter().zip(outcomes));
+                }
+                Ok(outcomes) => regions.record(indices.into_iter().zip(outcomes)),
+                Err(error) => regions.fail(indices, error),
+            }
+        }
+        drop(views);
+        while let Some(kind) = regions.next_kind()
+            && !self.stop.is_raised()
+            && regions.failed_batches.is_empty()
+        {
+            // The first step of the pass starts the clock and always runs, so each pass makes
+            // progress.
+            let is_first_step = self.first_region.set(Instant::now()).is_ok();
+            if !is_first_step && !self.has_time() {
+                break;
+            }
+            regions.step(kind);
+        }
+        result.add(regions);
+    }
+
+    /// Makes the whole row of an image from the first model's `outcome` and the `values` of
+    /// `--also` and `--metadata`.
+    fn complete(&self, outcome: Outcome, values: ExtraValues) -> Outcome {
+        if let Outcome::Error(reason) = &outcome
+            && !self.model.extras.is_empty()
+        {
+            return Outcome::Error(self.model.attribute(reason));
+        }
+        match values.complete(outcome, &self.spec.output) {
+            Outcome::Row(RowBytes(bytes))
+                if self.row_size == RowSize::Limited && bytes.len() > RESULT_BYTES_MAX =>
+            {
+                Outcome::Error(format!(
+                    "all columns together have {} bytes, and the limit of a row is \
+                     {RESULT_BYTES_MAX}: run the model with the largest output in a job of its own",
+                    bytes.len()
+                ))
+            }
+            outcome => outcome,
+        }
+    }
+}
+
+impl PassResult {
+    /// Returns the result of an attempt that a broken runner has ended before its first image.
+    pub(crate) fn failed(failure: Failure) -> PassResult {
+        PassResult { runner_failure: Some(failure), ..PassResult::default() }
+    }
+
+    /// Returns whether another batch may begin: the runners work, and the rows leave room.
+    fn can_take_more(&self, row_bytes_max: usize) -> bool {
+        self.runner_failure.is_none() && self.row_bytes < row_bytes_max
+    }
+
+    /// Adds the result of one `batch`.
+    fn merge(&mut self, batch: PassResult) {
+        assert!(batch.failed_batches.is_empty(), "a failed batch was not quarantined");
+        self.row_bytes += batch.outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
+        self.outcomes.extend(batch.outcomes);
+        // A concurrent batch that finds the runner gone must not hide the cause.
+        let is_unexplained =
+            self.runner_failure.as_ref().is_none_or(|failure| failure.fault == Fault::Transient);
+        if is_unexplained && batch.runner_failure.is_some() {
+            self.runner_failure = batch.runner_failure;
+        }
+        self.unfinished.extend(batch.unfinished);
+        self.warnings.extend(batch.warnings);
+        self.times.own_decoding += batch.times.own_decoding;
+    }
+
+    /// Adds the finished, failed and unfinished images of `regions`.
+    fn add(&mut self, regions: Regions) {
+        // `cutting` is wall-clock time, whereas `own_decoding` is summed over the threads.
+        self.times.own_decoding += regions.cutting * compute_threads::count() as u32;
+        self.failed_batches.extend(regions.failed_batches);
+        for (index, input) in regions.inputs {
+            if let Some(outcome) = input.outcome() {
+                self.outcomes.push((index, outcome.clone()));
+                self.warnings.extend(input.warning.map(|warning| (index, warning)));
+            } else if input.has_begun() {
+                self.unfinished
+                    .push((index, Prepared { regions: Some(input), ..Prepared::default() }));
+            }
+        }
+    }
+}

@@ -121,7 +121,7 @@ fn main() -> ExitCode {
     LazyLock::force(&STARTED);
     // This program is also its own sandbox process, for example to verify an exported model.
     dlc_runners::run_if_sandboxed();
-    dlc_source::run_if_sandboxed();
+    dlc_datasets::run_if_sandboxed();
     if let Some(program) =
         std::env::args_os().nth(1).filter(|argument| SERVERS.iter().any(|name| argument == name))
     {

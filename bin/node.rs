@@ -33,7 +33,7 @@ fn main() -> ExitCode {
     // Sandboxed subprocesses run this same executable. In such a process, one of these calls does
     // the work and never returns.
     dlc_runners::run_if_sandboxed();
-    dlc_source::run_if_sandboxed();
+    dlc_datasets::run_if_sandboxed();
     dlc_daemon::run_if_sandboxed();
     dlc_client::jobs::decode_tables_with(|output, file| {
         dlc_daemon::decode_part(output, file).map_err(|error| error.to_string())

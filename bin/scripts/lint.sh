@@ -26,7 +26,7 @@ check_json_readers() {
         bin/torch_runner.rs src/clients/cli/launch/slurm/meeting.rs src/cluster/daemon/disk/data_directory.rs
         src/inference/import/export/{cache,confinement,shipped}.rs src/inference/runners src/cluster/node/stored_refusal.rs
         src/base/protocol/encoding/json.rs src/data/image/isolated.rs src/base/sandbox/lib.rs
-        src/data/source/shards/text_list/json.rs '*tests*'
+        src/data/datasets/shards/text_list/json.rs '*tests*'
         # This parses only in a sandbox, which limits its memory.
         src/inference/tokenizer
     )

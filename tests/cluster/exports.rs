@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use dlc_client::{Client, registry};
+use dlc_datasets::RecordedModel;
 use dlc_protocol::model::ModelIdentity;
-use dlc_source::RecordedModel;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -530,7 +530,7 @@ fn a_table_leads_back_to_its_checkpoint_or_its_commit() {
         let output = infer.args(options).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let table = fixture.path("rows.parquet");
-        let (recorded, _) = dlc_source::model_of_table(table.to_str().unwrap()).unwrap();
+        let (recorded, _) = dlc_datasets::model_of_table(table.to_str().unwrap()).unwrap();
         fs::remove_file(table).unwrap();
         recorded
     };

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use dlc_cli::command;
 use dlc_daemon::Journal;
+use dlc_datasets::Labels;
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx;
 use dlc_node::state::ReplicatedState;
@@ -24,7 +25,6 @@ use dlc_protocol::types::{Rng, Time};
 use dlc_protocol::{
     Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
 };
-use dlc_source::Labels;
 use dlc_transport::secure::{Channel, DatagramSessions, Key, Keyring};
 use image::{DynamicImage, ImageFormat};
 use test_support::bombs;

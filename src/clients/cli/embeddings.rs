@@ -18,6 +18,7 @@ use std::path::Path;
 
 use dlc_client::registry::TableModel;
 use dlc_client::{Client, ErrorKind};
+use dlc_datasets::{LABELS_FILE, RecordedJob, SavedTable, TableModelError};
 use dlc_evaluation::{Classes, Origin, RowsSummary};
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
@@ -25,7 +26,6 @@ use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
 use dlc_rows::EmbeddingRow;
-use dlc_source::{LABELS_FILE, RecordedJob, SavedTable, TableModelError};
 
 use crate::CommandError;
 use crate::error::Failure;
@@ -56,7 +56,7 @@ impl EmbeddingTable {
         if job.has_other_embeddings {
             return Err(TableError::OtherEmbeddings(name.into()).into());
         }
-        let (recorded, identity) = dlc_source::model_of_table(name).map_err(TableError::Model)?;
+        let (recorded, identity) = dlc_datasets::model_of_table(name).map_err(TableError::Model)?;
         if job.is_unfinished || job.lacks_manifest {
             notice(&format!(
                 "warning: {name} may lack rows or have outdated ones, because its job has not \

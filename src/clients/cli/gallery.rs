@@ -6,15 +6,17 @@
 use std::io::{self, Read as _};
 
 use dlc_client::ErrorKind;
+use dlc_datasets::{Lookup, SavedTable};
 use dlc_evaluation::Thumbnails;
 use dlc_evaluation::report::render_gallery;
 use dlc_evaluation::tile::Tile;
 use dlc_image::isolated;
 use dlc_model::postprocess;
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_protocol::encoding::json;
+use dlc_protocol::encoding::json::JsonKind;
 use dlc_protocol::results::{Row, RowImage};
 use dlc_protocol::source::selection::{Format, Selection};
-use dlc_source::{Lookup, SavedTable, ShareError, Shares};
+use dlc_storage::{ShareError, Shares};
 use serde::Deserialize;
 use serde_json::json;
 

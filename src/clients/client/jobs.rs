@@ -14,8 +14,9 @@ mod thumbnails;
 use std::time::{Duration, Instant};
 
 use dlc_model::manifest::Manifest;
+use dlc_model::postprocess;
 use dlc_model::postprocess::classification::LabelSet;
-use dlc_model::postprocess::{self, OutputRequest, embedding};
+use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_os::terminal::notice;
 use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec, SinkSpec, SourceSpec};
@@ -23,7 +24,7 @@ use dlc_protocol::model::{ModelOrigin, OutputKind};
 use dlc_protocol::parts::{PartsSpec, RunId};
 use dlc_protocol::scheduler::JobCommand;
 use dlc_protocol::types::{Digest, JobId};
-pub use dlc_source::ClientView;
+pub use dlc_storage::ClientView;
 
 pub use self::error::ResultsError;
 pub use self::last_rows::RowLimit;

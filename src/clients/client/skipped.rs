@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use dlc_os::terminal::{counted, notice};
-use dlc_source::Skip;
+use dlc_storage::Skip;
 
 /// Maximum number of paths that are named for one reason. The rest are counted.
 const NAMED_MAX: usize = 20;

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use dlc_datasets::Labels;
 use dlc_model::postprocess::class_names::ClassNames;
 use dlc_model::postprocess::classification;
 use dlc_os::progress;
 use dlc_os::terminal::counted;
 use dlc_protocol::metrics::accuracy::is_meaningful;
-use dlc_source::{Labels, Root};
+use dlc_storage::Root;
 use indicatif::HumanCount;
 
 use crate::job::{EndedJob, EvaluationError};

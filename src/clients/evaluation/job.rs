@@ -1,9 +1,9 @@
 //! The interface through which an evaluation reads a job, and the reasons why a job cannot be
 //! evaluated.
 
+use dlc_datasets::LabelsError;
 use dlc_protocol::results::{Row, RowImage};
 use dlc_protocol::types::JobId;
-use dlc_source::LabelsError;
 
 use crate::metrics::TooManyClasses;
 use crate::summary::Origin;

@@ -30,8 +30,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use dlc_client::Client;
+use dlc_http_client::tls_provider;
 use dlc_protocol::client::DashboardAddress;
-use dlc_transport::secure::tls_provider;
 use dlc_transport::{host_name, listen_on_wildcard};
 use rcgen::CertifiedKey;
 use ring::digest::{SHA256, digest};

@@ -31,8 +31,8 @@
 //! | `writer` | one for each writer on this node | `parts::writer_threads` |
 //! | `inspect` | up to 256: each looks at a job's destination. Others remove the markers afterwards | `parts::inspection_threads` |
 //! | `sources` | checks and lists the directories of jobs | `worker::sources` |
-//! | `share` | access one location of `--share`, and may hang. The limit is 1 per core (at least 16) for a directory, and 8 per core (at least 64) for a bucket | `dlc_source::IoThreads` |
-//! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_source::Downloader` |
+//! | `share` | access one location of `--share`, and may hang. The limit is 1 per core (at least 16) for a directory, and 8 per core (at least 64) for a bucket | `dlc_storage::IoThreads` |
+//! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_storage::Downloader` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
 //! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
 //! | `endpoint`, `call` | one for each endpoint, which starts one for each request in flight | [`dlc_endpoint`] |

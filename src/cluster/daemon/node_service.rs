@@ -25,7 +25,7 @@ use dlc_protocol::{
     CHUNK_MAX, Counter, Frame, WireError, decode, frame_size, read_frame, read_message,
     write_chunk, write_message,
 };
-use dlc_source::Writable;
+use dlc_storage::Writable;
 use dlc_transport::push::{PushEvent, Targets, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
 

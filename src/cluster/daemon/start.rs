@@ -18,7 +18,7 @@ use dlc_protocol::membership::JoinStatus;
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::types::{BlobId, NodeId, Rng, ServerId, StorageId, Time};
 use dlc_raft::LogWrite;
-use dlc_source::{Shares, Writable};
+use dlc_storage::{Shares, Writable};
 use dlc_transport::BoundSockets;
 use dlc_transport::secure::{DatagramSessions, Keyring};
 
@@ -195,7 +195,7 @@ pub fn open_directory(
     log::log!(arguments.start_log_level(), "node {name}: recovering the log and blobs from {path}");
     // A temporary node and a worker keep no replicas that must last.
     let keeps_replicas = !arguments.temporary && !arguments.worker && !arguments.after_leave;
-    if keeps_replicas && std::fs::File::open(directory.path()).is_ok_and(dlc_source::is_on_nfs) {
+    if keeps_replicas && std::fs::File::open(directory.path()).is_ok_and(dlc_storage::is_on_nfs) {
         log::warn!(
             "the data directory {path} is on NFS. Replicas on one server are not independent, and \
              are lost together: choose a local disk with --data-dir"

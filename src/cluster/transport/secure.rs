@@ -23,9 +23,3 @@ pub use self::channel::Channel;
 pub use self::datagrams::{DatagramSessions, OpenOutcome};
 pub use self::keyring::{Key, KeyError, Keyring, TokenScope};
 pub use self::noise::HANDSHAKE_BYTES;
-
-/// Returns the crypto provider for TLS, which is used with browsers and external servers.
-#[expect(deprecated, reason = "the other provider needs cmake and takes minutes to compile")]
-pub fn tls_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}

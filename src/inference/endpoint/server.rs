@@ -8,7 +8,7 @@ use std::io::{ErrorKind, Read as _};
 use std::str::FromStr;
 use std::time::Duration;
 
-use dlc_source::http::{self, HttpConfigError, Proxies};
+use dlc_http_client::{HttpConfigError, Proxies};
 use ureq::http::Uri;
 use ureq::{Agent, SendBody, Timeout};
 
@@ -142,7 +142,7 @@ impl Server {
         if uri.scheme_str() == Some("https") {
             proxy = Proxies::read(&|name| std::env::var(name).ok()).select(&uri)?;
         }
-        let config = http::config(None)?
+        let config = dlc_http_client::config(None)?
             .proxy(proxy)
             .timeout_connect(Some(CONNECT_TIME_MAX))
             .timeout_per_read(None)
@@ -191,7 +191,7 @@ impl Server {
         let bytes = received.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
         let response = Response {
             status: received.status().as_u16(),
-            retry_after: http::retry_after(received.headers()),
+            retry_after: dlc_http_client::retry_after(received.headers()),
             body: &bytes,
             redact: &|text| self.redact(text),
         };
@@ -224,7 +224,7 @@ impl Server {
 /// Returns the reply to a call that has got no complete response.
 fn explain(error: ureq::Error) -> Reply {
     use ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
-    if let Some(cause) = http::certificate_error(&error) {
+    if let Some(cause) = dlc_http_client::certificate_error(&error) {
         let reason = format!(
             "has a certificate that is not trusted ({cause:?}): set SSL_CERT_FILE to its authority"
         );
@@ -251,7 +251,7 @@ fn explain(error: ureq::Error) -> Reply {
         ureq::Error::Protocol(_) => false,
         _ => true,
     };
-    let cause = http::describe(error);
+    let cause = dlc_http_client::describe(error);
     if is_unsent {
         return Reply::failed(FailureKind::Unreachable, format!("cannot be reached ({cause})"));
     }

@@ -54,7 +54,7 @@ pub fn measure_rerun(dir: &Path) {
         symlink("../images", link).expect("create the link");
     }
     let started = Instant::now();
-    let listed = dlc_source::local_images(&root).expect("it is readable");
+    let listed = dlc_datasets::local_images(&root).expect("it is readable");
     assert_eq!(listed.count(), inputs + new);
     let listing = started.elapsed().as_secs_f64();
     let (second, seconds) = run(&root, "table");

@@ -13,7 +13,7 @@
 //! once: see [`splits`](crate::scheduler::splits).
 //!
 //! Nothing here depends on how the inputs are stored. An input has a *key*, which names its row,
-//! and a [`Locator`]. Only the crate `dlc-source` interprets locators and [`Cursor`]s.
+//! and a [`Locator`]. Only the crate `dlc-datasets` interprets locators and [`Cursor`]s.
 
 use std::ffi::OsStr;
 use std::fmt;

@@ -4,9 +4,11 @@ use std::time::Instant;
 
 use dlc_client::jobs::request::JobRequest;
 use dlc_client::{Client, ErrorKind, jobs, registry};
+use dlc_datasets::SavedTable;
 use dlc_model::manifest::Manifest;
-use dlc_model::postprocess::classification::{self, LabelSet};
-use dlc_model::postprocess::{self, OutputRequest};
+use dlc_model::postprocess;
+use dlc_model::postprocess::classification::LabelSet;
+use dlc_model::postprocess::{OutputRequest, classification};
 use dlc_os::progress;
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::OutputSpec;
@@ -16,7 +18,6 @@ use dlc_protocol::results::Row;
 use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::source::omissions::Omissions;
 use dlc_rows::EmbeddingRow;
-use dlc_source::SavedTable;
 use serde_json::json;
 
 use super::EmbeddingTable;

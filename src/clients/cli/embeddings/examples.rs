@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use dlc_client::registry::linear_probes::Backbone;
 use dlc_client::{Client, ErrorKind};
+use dlc_datasets::Match;
 use dlc_evaluation::linear_probe::{Example, Validation};
 use dlc_evaluation::report::render_probe;
 use dlc_model::vector::normalize;
@@ -11,7 +12,6 @@ use dlc_os::terminal::{counted, notice};
 use dlc_protocol::source::address::redact;
 use dlc_protocol::types::ModelName;
 use dlc_rows::EmbeddingRow;
-use dlc_source::Match;
 
 use super::EmbeddingTable;
 use crate::CommandError;

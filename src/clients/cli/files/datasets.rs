@@ -93,7 +93,7 @@ fn select_matching(
 
 /// Warns if the dataset has a `labels.csv` that yields no labels, even with `--json`.
 fn warn_about_labels(dataset: &LocalDataset) {
-    let labels = dataset.directory.join(dlc_source::LABELS_FILE);
+    let labels = dataset.directory.join(dlc_datasets::LABELS_FILE);
     if let Some(error) = &dataset.labels_error {
         notice(&format!("The dataset has no labels: {error}"));
     } else if dataset.labelled_count() == 0 && labels.exists() {

@@ -4,11 +4,12 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use dlc_client::{ClientError, ErrorKind};
+use dlc_datasets::{RecordedModel, TableModelError};
 use dlc_import::{ExportError, ImportError};
 use dlc_os::terminal::notice;
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_protocol::encoding::json;
+use dlc_protocol::encoding::json::JsonKind;
 use dlc_protocol::source::address::is_in_bucket;
-use dlc_source::{RecordedModel, TableModelError};
 use serde_json::json;
 
 use crate::error::Failure;
@@ -86,7 +87,7 @@ impl EmbedTextArguments {
             return Err(EmbedTextError::TableAsText(table.clone()).into());
         }
         let texts = if self.json_input { &read_input()? } else { &self.texts };
-        let embeddings = if dlc_source::is_table(&self.model) {
+        let embeddings = if dlc_datasets::is_table(&self.model) {
             embed_for_table(&self.model, texts)?
         } else {
             embed_for_model(&self.model, texts)?
@@ -102,7 +103,7 @@ impl EmbedTextArguments {
 /// Returns whether `text` names a local table. A plain word is a text, even if it is also the name
 /// of a directory.
 fn is_path_of_table(text: &str) -> bool {
-    text.contains(['/', '.']) && Path::new(text).exists() && dlc_source::is_table(text)
+    text.contains(['/', '.']) && Path::new(text).exists() && dlc_datasets::is_table(text)
 }
 
 fn read_input() -> Result<Vec<String>, EmbedTextError> {
@@ -127,7 +128,7 @@ pub(crate) fn embed_for_table(
     if !is_in_bucket(table) && !Path::new(table).exists() {
         return Err(EmbedTextError::NoTable(table.into()).into());
     }
-    let (recorded, _) = dlc_source::model_of_table(table).map_err(|error| match error {
+    let (recorded, _) = dlc_datasets::model_of_table(table).map_err(|error| match error {
         TableModelError::Unreadable { .. } => EmbedTextError::UnreadableTable(error),
         _ => EmbedTextError::UnclearModel(error),
     })?;

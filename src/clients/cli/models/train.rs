@@ -9,15 +9,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use dlc_client::jobs::{self, IfIncomplete, PreparedJob};
+use dlc_client::jobs::{IfIncomplete, PreparedJob};
 use dlc_client::registry::linear_probes::{Backbone, find_backbone, is_taken};
 use dlc_client::registry::saved_linear_probes;
-use dlc_client::{Client, ClientError, ErrorKind};
-use dlc_evaluation::RowsSummary;
-use dlc_evaluation::linear_probe::{self, Example, Examples, Validation};
+use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_datasets::{Labels, ResultTable, SavedTable, Source};
+use dlc_evaluation::linear_probe::{Example, Examples, Validation};
 use dlc_evaluation::report::render_probe;
+use dlc_evaluation::{RowsSummary, linear_probe};
 use dlc_model::postprocess::{OutputRequest, embedding};
-use dlc_os::terminal::{self, counted, notice};
+use dlc_os::terminal;
+use dlc_os::terminal::{counted, notice};
 use dlc_protocol::client::PublishedModel;
 use dlc_protocol::job::JobSpec;
 use dlc_protocol::model::OutputKind;
@@ -25,7 +27,7 @@ use dlc_protocol::results::Row;
 use dlc_protocol::scheduler::{JobCommand, JobControl};
 use dlc_protocol::source::selection::{Format, Selection};
 use dlc_protocol::types::{FileName, JobId, ModelName};
-use dlc_source::{Entry, EntryKind, Labels, ResultTable, Root, SavedTable, Source};
+use dlc_storage::{Entry, EntryKind, Root};
 use serde_json::{Value, json};
 
 use crate::embeddings::EmbeddingTable;
@@ -247,7 +249,7 @@ fn list_examples(folder: &Path) -> Result<Option<Vec<Example>>, LocalDatasetErro
     }
     let labels = Labels::load(Arc::new(Root::local(folder)?))?;
     let mut examples = Vec::new();
-    for entry in dlc_source::local_images(folder)? {
+    for entry in dlc_datasets::local_images(folder)? {
         let Entry { path, kind } = entry?;
         let file = path.to_string();
         if !matches!(kind, EntryKind::Skipped(_))

@@ -72,7 +72,7 @@ fn explain_evaluate(surplus: &str, words: &[String]) -> Option<String> {
     let no_comparison = "`evaluate` takes one table, and cannot compare two";
     let advice = if words.iter().any(|word| word.split('=').next() == Some("--dataset")) {
         format!("{no_comparison}: evaluate each of them")
-    } else if dlc_source::is_table(surplus) {
+    } else if dlc_datasets::is_table(surplus) {
         // A dataset can be a list or a Parquet file, and then looks like a table.
         format!("{no_comparison}. If {surplus} is the dataset, type `--dataset {surplus}`")
     } else {

@@ -8,11 +8,11 @@ use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dlc_datasets::LABELS_FILE;
 use dlc_os::{atomic_file, links};
 use dlc_protocol::sdfs::LocatedBlob;
 use dlc_protocol::source::datasets::DatasetFile;
 use dlc_protocol::types::{FileName, FileRole};
-use dlc_source::LABELS_FILE;
 use dlc_transport::pull::PullError;
 use indicatif::ProgressBar;
 use rayon::prelude::*;

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use dlc_datasets::{Listing, Source};
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
 use dlc_protocol::client::{Refusal, UploadRequest};
@@ -19,7 +20,7 @@ use dlc_protocol::source::listing::{Cursor, ListedFile, ListedPage};
 use dlc_protocol::source::omissions::Skipped;
 use dlc_protocol::source::selection::Selection;
 use dlc_protocol::types::{FileName, JobId};
-use dlc_source::{Listing, RootError, Source};
+use dlc_storage::RootError;
 use indicatif::DecimalBytes;
 
 use super::upload::{NewFile, append};

@@ -3,13 +3,13 @@
 //! A linear head gives wrong rows, and no error, on the embeddings of another model or of another
 //! preprocessing. So the table's record of its model must prove that they are the head's own.
 
+use dlc_datasets::RecordedModel;
 use dlc_import::identity;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_protocol::client::{PublishedModel, Refusal};
 use dlc_protocol::model::{HubCommit, ModelOrigin, OutputKind};
 use dlc_protocol::types::ModelName;
-use dlc_source::RecordedModel;
 
 use super::{find_by_name, find_pinned, published, read_manifest, saved_linear_probes};
 use crate::{Client, ClientError};
@@ -23,7 +23,7 @@ pub struct TableModel {
 }
 
 impl TableModel {
-    /// Combines the result of [`dlc_source::model_of_table`] with the table's `--output`.
+    /// Combines the result of [`dlc_datasets::model_of_table`] with the table's `--output`.
     pub fn new(recorded: RecordedModel, identity: String, output: Vec<String>) -> TableModel {
         TableModel { recorded, identity, output }
     }

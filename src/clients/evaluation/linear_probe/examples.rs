@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dlc_datasets::Split;
 use dlc_model::manifest::{InvalidLabel, check_label};
 use dlc_os::terminal::counted;
 use dlc_protocol::source::selection::Format;
-use dlc_source::Split;
 
 /// Minimum number of training images per class.
 const IMAGES_MIN: u64 = 5;

@@ -4,7 +4,7 @@
 use dlc_protocol::job::OutputSpec;
 use dlc_protocol::results::Row;
 use dlc_protocol::sdfs::LocatedBlob;
-use dlc_source::Writable;
+use dlc_storage::Writable;
 use dlc_tables::part::PART_BYTES_MAX;
 use dlc_tables::{Cause, Encoder, Environment, Storage, Task};
 use parking_lot::Mutex;

@@ -12,7 +12,7 @@ use dlc_protocol::parts::{
 };
 use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::types::Time;
-use dlc_source::Writable;
+use dlc_storage::Writable;
 use dlc_tables::{Goal, StorageError, WriterOrders, WriterReport};
 
 /// How often a node tries to remove a marker. A marker that stays disturbs no reader.

@@ -16,7 +16,7 @@ use dlc_protocol::results::{LoggedPart, PartKind, Row};
 use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget, StagingArea};
 use dlc_protocol::sdfs::UploadedFile;
 use dlc_protocol::types::JobId;
-use dlc_source::Writable;
+use dlc_storage::Writable;
 use dlc_tables::part::encode_part;
 use dlc_tables::{Staging, StagingError};
 

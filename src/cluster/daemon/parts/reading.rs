@@ -4,7 +4,7 @@
 use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
 use dlc_protocol::parts::{DestinationFile, PartName};
 use dlc_protocol::source::listing::ByteRange;
-use dlc_source::Writable;
+use dlc_storage::Writable;
 use dlc_tables::{StorageError, list_parts, recorded_commits};
 
 /// Lists the parts of the table in the directory `root`. May block.

@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::parts::{WriterActivity, WriterStatus};
 use dlc_protocol::types::JobId;
-use dlc_source::Writable;
+use dlc_storage::Writable;
 use dlc_tables::{Cause, Goal, Writer, WriterOrders, WriterReport};
 
 use super::cancellation::Cancellation;

@@ -4,7 +4,7 @@
 //! The same path may lead to different data on different machines, so each node first verifies a
 //! job's root against its witnesses.
 //!
-//! The accesses themselves run on the [`IoThreads`](dlc_source::IoThreads) of each share. If a
+//! The accesses themselves run on the [`IoThreads`](dlc_storage::IoThreads) of each share. If a
 //! share stalls, this thread reports a failure in their place, so every command completes.
 
 use std::collections::BTreeMap;
@@ -12,18 +12,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dlc_datasets::{Decompressors, Listing, ReadAhead, ShardPage, Source, list_shard, witnesses};
 use dlc_node::io::NodeEvent;
 use dlc_protocol::scheduler::downloads::DownloadOrder;
 use dlc_protocol::scheduler::task::{EncodedImage, Listed};
-use dlc_protocol::source::listing::{
-    self, Access, Cursor, CursorId, ListRequest, ListedPage, Witness,
-};
+use dlc_protocol::source::listing;
+use dlc_protocol::source::listing::{Access, Cursor, CursorId, ListRequest, ListedPage, Witness};
 use dlc_protocol::source::selection::{Selection, UPLOADED_BYTES_MAX};
 use dlc_protocol::types::{Digest, JobId};
-use dlc_source::{
-    Decompressors, Downloader, Listing, Operation, ReadAhead, RootError, RootId, ShardPage, Shares,
-    Source, Store, list_shard, revise_entries, witnesses,
-};
+use dlc_storage::{Downloader, Operation, RootError, RootId, Shares, Store, revise_entries};
 use parking_lot::Mutex;
 
 use crate::storage::reader::{ReadError, ReplicaReader};
@@ -151,7 +148,7 @@ impl JobSources {
 }
 
 /// The input directory of one job. Most methods block on storage, so they run on
-/// [`IoThreads`](dlc_source::IoThreads).
+/// [`IoThreads`](dlc_storage::IoThreads).
 struct JobSource {
     shares: Shares,
     root: Arc<str>,

@@ -11,7 +11,6 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_os::progress;
 use dlc_os::signals::Interruptible;
 use dlc_protocol::source::address::redact;
-use dlc_source::http;
 use indicatif::ProgressBar;
 use url::Url;
 
@@ -184,7 +183,7 @@ fn read_response(
         match reader.read(&mut buffer) {
             Ok(0) => break,
             Ok(count) => event = Event::Chunk(buffer[..count].into()),
-            Err(error) => return Err(HubError::Broken(http::describe(error.into()))),
+            Err(error) => return Err(HubError::Broken(dlc_http_client::describe(error.into()))),
         }
     }
     Ok(Event::End)

@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dlc_http_client::HttpConfigError;
 use dlc_os::signals::Interrupted;
-use dlc_source::http::HttpConfigError;
 use ureq::http::StatusCode;
 
 use crate::directory::ModelFileError;

@@ -1,13 +1,12 @@
 //! Requests one file from the hub, with the TLS settings, proxies and backoff of
-//! [`dlc_source::http`].
+//! [`dlc_http_client`].
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use dlc_http_client::{Backoff, Proxies};
 use dlc_os::progress;
 use dlc_os::signals::Interruptible;
-use dlc_source::Backoff;
-use dlc_source::http::{self, Proxies};
 use ureq::Agent;
 use ureq::http::{Method, Request, Response, StatusCode};
 use url::Url;
@@ -109,7 +108,8 @@ fn send(
     token: Option<String>,
 ) -> Result<Response<ureq::Body>, HubError> {
     let mut request = Request::builder().uri(url.as_str());
-    let mut config = http::config(None)?.timeout_per_read(Some(settings::stall_timeout()));
+    let mut config =
+        dlc_http_client::config(None)?.timeout_per_read(Some(settings::stall_timeout()));
     match wanted {
         Wanted::Headers(timeout) => {
             request = request.method(Method::HEAD);
@@ -129,12 +129,12 @@ fn send(
 fn explain(error: ureq::Error) -> HubError {
     use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     let endpoint = settings::redacted_endpoint();
-    if http::certificate_error(&error).is_some() {
-        return HubError::Certificate { endpoint, cause: http::describe(error) };
+    if dlc_http_client::certificate_error(&error).is_some() {
+        return HubError::Certificate { endpoint, cause: dlc_http_client::describe(error) };
     }
     let has_connected = matches!(&error, ureq::Error::Io(cause)
         if [BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof].contains(&cause.kind()));
-    let cause = http::describe(error);
+    let cause = dlc_http_client::describe(error);
     if has_connected { HubError::Broken(cause) } else { HubError::Unreachable { endpoint, cause } }
 }
 
@@ -153,7 +153,7 @@ fn check_status(response: Response<ureq::Body>) -> Result<Option<Response<ureq::
         (status, _) => Err(HubError::Status {
             endpoint,
             status,
-            retry_after: http::retry_after(response.headers()),
+            retry_after: dlc_http_client::retry_after(response.headers()),
         }),
     }
 }

@@ -11,9 +11,11 @@ mod images;
 use std::collections::BTreeSet;
 
 use dlc_client::ErrorKind;
+use dlc_datasets::{Match, RecordedJob, SavedTable, SavedTableError};
 use dlc_evaluation::metrics::CLASSES_MAX;
 use dlc_evaluation::{Classes, EndedJob, EvaluationError, Origin, RowsSummary, Thumbnails};
-use dlc_model::postprocess::{self, classification, detection};
+use dlc_model::postprocess;
+use dlc_model::postprocess::{classification, detection};
 use dlc_os::progress;
 use dlc_os::terminal::counted;
 use dlc_protocol::job::OutputSpec;
@@ -22,7 +24,6 @@ use dlc_protocol::outcome::TEXT_MAX;
 use dlc_protocol::results::{Row, RowImage};
 use dlc_protocol::source::address::redact;
 use dlc_protocol::source::scheme::{SchemeError, check_scheme};
-use dlc_source::{Match, RecordedJob, SavedTable, SavedTableError};
 
 pub(crate) use self::columns::find_output;
 pub(crate) use self::dataset::LabelledDataset;

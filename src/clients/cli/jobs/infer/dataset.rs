@@ -21,6 +21,7 @@ use std::sync::Arc;
 use dlc_client::datasets::TemporaryDataset;
 use dlc_client::jobs::Unshared;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_datasets::{Labels, ResultTable, SavedTable, Source};
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
 use dlc_protocol::client::Refusal;
@@ -29,8 +30,8 @@ use dlc_protocol::source::scheme::{SchemeError, check_scheme};
 use dlc_protocol::source::selection::{
     Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob, split_root,
 };
-use dlc_source::names::has_image_extension;
-use dlc_source::{Glob, Labels, ResultTable, Root, RootError, SavedTable, Source, Store};
+use dlc_storage::names::has_image_extension;
+use dlc_storage::{Glob, Root, RootError, Store};
 
 use crate::error::Failure;
 use crate::{CommandError, NodeKind};
@@ -63,7 +64,7 @@ pub enum LocalDatasetError {
     Root(#[from] RootError),
     /// The dataset's table of true labels is unusable.
     #[error(transparent)]
-    Labels(#[from] dlc_source::LabelsError),
+    Labels(#[from] dlc_datasets::LabelsError),
     /// The directory has entries, but neither images nor tar or Parquet files.
     #[error("there are no images in {0}: name a directory that has images or shards, or a list")]
     NoImages(String),
@@ -421,7 +422,7 @@ pub(crate) fn root(dataset: &str) -> String {
 pub(super) fn split(dataset: &str) -> (String, Option<String>) {
     let _watch = progress::watch(dataset.as_ref());
     let path = Path::new(dataset);
-    dlc_source::refresh_path(path);
+    dlc_storage::refresh_path(path);
     let mut existing =
         path.ancestors().filter(|ancestor| !is_in_bucket(dataset) && ancestor.is_dir());
     let literal = existing.next().and_then(Path::to_str).unwrap_or_default();

@@ -43,7 +43,7 @@ pub(super) fn roots(out: &str) -> Result<Vec<String>, UsageError> {
     let _watch = progress::watch(out.as_ref());
     let absolute =
         std::path::absolute(out).ok().filter(|_| !out.contains("://")).ok_or_else(invalid)?;
-    dlc_source::refresh_path(&absolute);
+    dlc_storage::refresh_path(&absolute);
     let real = links::resolve(&absolute).ok();
     let is_followed_by_nodes = real.is_none() || !links::has_private_link(&absolute);
     let forms = [is_followed_by_nodes.then_some(&absolute), real.as_ref()].into_iter().flatten();

@@ -25,7 +25,7 @@ use dlc_predictor::{ImageFile, Predictor, decoder};
 use dlc_protocol::outcome::Outcome;
 use dlc_protocol::source::listing::RelativePath;
 use dlc_protocol::text::positive;
-use dlc_source::{Root, SourceError, Store as _};
+use dlc_storage::{Root, SourceError, Store as _};
 
 use super::package::Package;
 use super::{PredictorError, loader};

@@ -1,9 +1,9 @@
 //! Finds the task of a table from the names of its columns.
 
+use dlc_datasets::{SavedTable, SavedTableError, has_predictions};
 use dlc_model::postprocess::classification::USUAL_TOP;
 use dlc_protocol::job::{BoxField, OutputSpec};
 use dlc_protocol::model::OutputKind;
-use dlc_source::{SavedTable, SavedTableError, has_predictions};
 
 /// Returns the task of `table`, and the columns that an evaluation or a report needs.
 pub(crate) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableError> {

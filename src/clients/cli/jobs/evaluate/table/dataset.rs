@@ -1,12 +1,12 @@
 //! The dataset that gives the rows of a table their true labels.
 
 use dlc_client::ErrorKind;
+use dlc_datasets::{GroundTruth, GroundTruthError};
 use dlc_evaluation::Thumbnails;
 use dlc_os::progress;
 use dlc_protocol::results::RowImage;
 use dlc_protocol::source::address::is_in_bucket;
 use dlc_protocol::source::listing::RelativePath;
-use dlc_source::{GroundTruth, GroundTruthError};
 
 use super::images::DatasetImages;
 use crate::CommandError;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use dlc_client::ErrorKind;
 use dlc_client::jobs::Unshared;
+use dlc_datasets::{Lookup, Source};
 use dlc_evaluation::Thumbnails;
 use dlc_image::isolated;
 use dlc_protocol::results::RowImage;
 use dlc_protocol::source::selection::{Selection, split_root};
-use dlc_source::{Lookup, RootError, ShareError, Shares, Source};
+use dlc_storage::{RootError, ShareError, Shares};
 
 use crate::CommandError;
 use crate::error::Failure;

@@ -12,20 +12,20 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use clap::Parser;
 use dlc_daemon::config::NodeArguments;
 use dlc_daemon::{Daemon, ExitReason};
-use dlc_model::backend::{Backend, BackendError, BackendLoader};
-use dlc_model::manifest::Manifest;
-use dlc_model::weights::WeightsFile;
-use dlc_protocol::client::{ConnectionRequest, EventFilter, NodeRequest, Refusal, Reply, Request};
-use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{
-    BlobId, ClusterId, Digest, FileName, NodeId, RequestId, ServerId, StorageId, Term,
-};
-use dlc_protocol::{
+use dlc_messages::client::{ConnectionRequest, EventFilter, NodeRequest, Refusal, Reply, Request};
+use dlc_messages::peer::{BlobHeader, BlobReply, BlobRequest, Hello, Purpose};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_messages::{
     CHUNK_MAX, Counter, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk,
     write_message,
 };
+use dlc_model::backend::{Backend, BackendError, BackendLoader};
+use dlc_model::manifest::Manifest;
+use dlc_model::weights::WeightsFile;
 use dlc_transport::secure::{Channel, Key, Keyring};
+use dlc_types::{
+    BlobId, ClusterId, Digest, FileName, NodeId, RequestId, ServerId, StorageId, Term,
+};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use test_support::{Process, TIMEOUT, wait_until};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use dlc_image::DECODED_BYTES_MAX;
 use dlc_model::manifest::Manifest;
 use dlc_os::thread_usage::Usage;
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 use image::{DynamicImage, ImageFormat, RgbImage};
 use test_support::forge::{FlatJpeg, chunk, deflate, exif, png, png_header, segment};
 

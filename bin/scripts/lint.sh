@@ -18,21 +18,21 @@ check_rust() {
     RUSTDOCFLAGS="-D warnings" "$CARGO" doc "${flags[@]}" --no-deps --document-private-items
 }
 
-# Untrusted JSON must go through src/base/protocol/encoding/json.rs. Clippy cannot check that, because it
+# Untrusted JSON must go through src/base/types/encoding/json.rs. Clippy cannot check that, because it
 # has one list of disallowed methods for all crates.
 check_json_readers() {
     # These read what dlc or the administrator has written, or into a type of a small size.
     local exempt=(
         bin/torch_runner.rs src/clients/cli/launch/slurm/meeting.rs src/cluster/daemon/disk/data_directory.rs
         src/inference/import/export/{cache,confinement,shipped}.rs src/inference/runners src/cluster/node/stored_refusal.rs
-        src/base/protocol/encoding/json.rs src/data/image/isolated.rs src/base/sandbox/lib.rs
+        src/base/types/encoding/json.rs src/data/image/isolated.rs src/base/sandbox/lib.rs
         src/data/datasets/shards/text_list/json.rs '*tests*'
         # This parses only in a sandbox, which limits its memory.
         src/inference/tokenizer
     )
     ! git grep -nE 'serde_json::(from_(slice|str|reader)|Deserializer)' -- \
         'bin/*.rs' 'src/*.rs' "${exempt[@]/#/:!}" ||
-        fail "these lines parse JSON without a bound on memory" "Use dlc_protocol::encoding::json."
+        fail "these lines parse JSON without a bound on memory" "Use dlc_types::encoding::json."
 }
 
 check_browser_code() {

@@ -13,8 +13,8 @@ use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
-use dlc_protocol::client::{NodeRequest, Reply};
-use dlc_protocol::types::{Rng, ring_position};
+use dlc_messages::client::{NodeRequest, Reply};
+use dlc_types::{Rng, ring_position};
 use test_support::measurements::{env_number, record, record_spread};
 use test_support::namespaces::{is_in_hub, run_in_hub, set_filter};
 use test_support::parts::run_parts;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
-use dlc_protocol::client::{ReadRequest, Reply};
+use dlc_messages::client::{ReadRequest, Reply};
 use test_support::measurements::record_spread;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_client::{ClientError, ask};
-use dlc_protocol::client::{
+use dlc_messages::client::{
     MemberInfo, NodeRequest, ReadRequest, Reply, Role, StoredVersion, UnderReplicated,
 };
-use dlc_protocol::types::{BlobId, Digest, DiskState, MemberState};
+use dlc_types::{BlobId, Digest, DiskState, MemberState};
 use test_checkers::replicas::ReplicaCount;
 use test_support::namespaces;
 

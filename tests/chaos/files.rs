@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use dlc_client::transfer::{self, Consistency};
-use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{Digest, FileName, Rng, Time};
+use dlc_client::transfer::Consistency;
+use dlc_client::{Client, ClientError, ask, transfer};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::{Digest, FileName, Rng, Time};
 use parking_lot::Mutex;
 use test_checkers::history::{CatalogVersion, Histories};
 use test_checkers::linearizability::Verdict;

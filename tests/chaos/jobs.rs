@@ -5,15 +5,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use dlc_client::{Client, ClientError, ask};
-use dlc_client::{jobs, registry};
+use dlc_client::{Client, ClientError, ask, jobs, registry};
+use dlc_messages::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
+use dlc_messages::sdfs::CatalogCommand;
 use dlc_model::postprocess::classification::prediction;
-use dlc_protocol::client::{JobInfo, JobStatus, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{JobSpec, SinkSpec};
-use dlc_protocol::parts::{PartsSpec, TableChange};
-use dlc_protocol::results::Row;
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{FileName, JobId};
+use dlc_types::job::{JobSpec, SinkSpec};
+use dlc_types::parts::{PartsSpec, TableChange};
+use dlc_types::row::Row;
+use dlc_types::{FileName, JobId};
 use image::{Rgb, RgbImage};
 use parking_lot::Mutex;
 use test_support::{namespaces, onnx};

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::Counter;
-use dlc_protocol::client::{ConnectionRequest, NodeRequest, ReadRequest, Reply, Role};
+use dlc_messages::Counter;
+use dlc_messages::client::{ConnectionRequest, NodeRequest, ReadRequest, Reply, Role};
 
 use crate::run::{ChaosRun, client};
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{Rng, Time};
+use dlc_types::{Rng, Time};
 use rustix::process::Signal;
 use test_support::namespaces::{addr, set_filter, set_qdisc};
 use test_support::{FreezeGuard, Process};

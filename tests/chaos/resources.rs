@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 use crate::machines::Machines;
 use crate::nemesis::LONG_LIVED;

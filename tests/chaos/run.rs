@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
-use dlc_protocol::types::{JobId, Rng, Time};
+use dlc_types::{JobId, Rng, Time};
 use parking_lot::{Mutex, MutexGuard};
 use test_support::{keyring, namespaces};
 

@@ -1,7 +1,7 @@
 //! Renders a run as one HTML page: faults and coordinators by node, throughput, and resources.
 
 use askama::Template;
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 use crate::machines::NODES;
 use crate::monitor::POLL_PERIOD;

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::types::{BlobId, Digest, FileName, Time, Version};
+use dlc_types::{BlobId, Digest, FileName, Time, Version};
 
 use crate::linearizability::{Operation, Response};
 use crate::{Failure, linearizability};

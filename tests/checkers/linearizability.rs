@@ -11,7 +11,7 @@
 
 use std::collections::HashSet;
 
-use dlc_protocol::types::{Digest, Time, Version};
+use dlc_types::{Digest, Time, Version};
 
 /// The search gives up after this many steps.
 const STEPS_MAX: usize = 200_000;

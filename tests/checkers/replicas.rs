@@ -1,6 +1,6 @@
 //! Once all faults are healed, each version returns to min(4, nodes) replicas (P5).
 
-use dlc_protocol::types::{FileName, REPLICAS, Version};
+use dlc_types::{FileName, REPLICAS, Version};
 
 /// The replicas of one version.
 pub struct ReplicaCount<'a> {

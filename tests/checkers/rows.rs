@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::results::Row;
+use dlc_types::row::Row;
 
 /// Checks that a job has exactly one correct row per input. `inputs` is the number of inputs, or
 /// `None` if the job was cancelled and so may lack rows.

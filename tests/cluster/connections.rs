@@ -3,14 +3,13 @@
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt as _;
 
-use dlc_protocol::client::{ConnectionRequest, Reply, Request};
-use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, Purpose};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{ClusterId, Member, MemberState, NodeId, ServerId, StorageId};
-use dlc_protocol::{Counter, WireError, read_message, send_message};
+use dlc_messages::client::{ConnectionRequest, Reply, Request};
+use dlc_messages::peer::{BlobReply, BlobRequest, Hello, Purpose};
+use dlc_messages::{Counter, WireError, read_message, send_message};
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, Puller};
 use dlc_transport::secure::Channel;
+use dlc_types::{ClusterId, LocatedBlob, Member, MemberState, NodeId, ServerId, StorageId};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use test_support::{Cluster, Process, TIMEOUT, accept, keyring, wait_until};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 use image::{ImageBuffer, Luma, Rgb, RgbImage};
 use serde_json::json;
 use test_support::onnx::columns;

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use dlc_client::{Client, registry};
 use dlc_datasets::RecordedModel;
-use dlc_protocol::model::ModelIdentity;
+use dlc_types::model::ModelIdentity;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;

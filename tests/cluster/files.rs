@@ -5,7 +5,7 @@ use std::path::Path;
 use test_support::Cluster;
 
 fn random_bytes(length: usize, seed: u64) -> Vec<u8> {
-    let mut rng = dlc_protocol::types::Rng::new(seed);
+    let mut rng = dlc_types::Rng::new(seed);
     (0..length).map(|_| rng.next_u64() as u8).collect()
 }
 

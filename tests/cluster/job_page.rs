@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use dlc_protocol::source::datasets::TEMPORARY_TTL;
+use dlc_messages::datasets::TEMPORARY_TTL;
 use serde_json::{Value, json};
 use test_support::detectors::{red_rectangle, yolov8};
 use test_support::onnx::columns;

@@ -1,6 +1,6 @@
 //! Properties of the executables themselves.
 
-use dlc_protocol::failpoints::MARKER;
+use dlc_types::failpoints::MARKER;
 use test_support::executable;
 
 /// Cargo unifies features, so building the programs with the simulator would enable failpoints.

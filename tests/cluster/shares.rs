@@ -10,9 +10,9 @@ use std::ptr::null;
 
 use dlc_client::{Client, jobs};
 use dlc_model::postprocess::classification::prediction;
-use dlc_protocol::results::Row;
-use dlc_protocol::types::JobId;
 use dlc_transport::secure::Keyring;
+use dlc_types::JobId;
+use dlc_types::row::Row;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;

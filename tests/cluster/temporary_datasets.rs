@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::Stdio;
 
 use dlc_client::{Client, ClientError, jobs};
-use dlc_protocol::client::Refusal;
-use dlc_protocol::job::{JobSpec, SinkSpec};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::parts::PartsSpec;
-use dlc_protocol::source::datasets::TEMPORARY_TTL;
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_messages::client::Refusal;
+use dlc_messages::datasets::TEMPORARY_TTL;
+use dlc_types::job::{JobSpec, SinkSpec};
+use dlc_types::model::ModelKey;
+use dlc_types::parts::PartsSpec;
+use dlc_types::{Digest, ModelName};
 use image::{Rgb, RgbImage};
 use test_support::onnx::columns;
 use test_support::{Cluster, TIMEOUT, dlc_command, keyring, wait_until};

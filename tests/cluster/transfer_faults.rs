@@ -7,11 +7,11 @@ use std::path::Path;
 
 use dlc_client::transfer::Content;
 use dlc_client::{Client, ClientError, transfer};
-use dlc_protocol::client::{LOCATED_MAX, Reply, UploadRequest};
-use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, Purpose};
-use dlc_protocol::types::{Digest, FileName};
-use dlc_protocol::{read_message, write_chunk, write_message};
+use dlc_messages::client::{LOCATED_MAX, Reply, UploadRequest};
+use dlc_messages::peer::{BlobHeader, BlobReply, BlobRequest, Purpose};
+use dlc_messages::{read_message, write_chunk, write_message};
 use dlc_transport::dial;
+use dlc_types::{Digest, FileName};
 use indicatif::ProgressBar;
 use rustix::process::Signal;
 use test_support::{Cluster, TIMEOUT, dlc_command, node_names, wait_until};

@@ -9,10 +9,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use dlc_client::Client;
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_messages::scheduler::JobCommand;
+use dlc_types::job::JobSpec;
+use dlc_types::model::ModelKey;
+use dlc_types::{Digest, ModelName};
 use image::{Rgb, RgbImage};
 use serde_json::{Value, json};
 use test_support::onnx::columns;

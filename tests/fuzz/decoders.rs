@@ -11,21 +11,19 @@ use std::time::Duration;
 use dlc_cli::command;
 use dlc_daemon::Journal;
 use dlc_datasets::Labels;
+use dlc_messages::client::{ConnectionRequest, Reply, Request};
+use dlc_messages::log::LogCommand;
+use dlc_messages::membership::{MembershipReply, MembershipRequest};
+use dlc_messages::peer::{BlobReply, BlobRequest, Hello, PeerMessage, Purpose};
+use dlc_messages::{Frame, PROTOCOL_VERSION, decode_datagram, read_frame, write_message};
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx;
 use dlc_node::state::ReplicatedState;
-use dlc_protocol::client::{ConnectionRequest, Reply, Request};
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::log::LogCommand;
-use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, PeerMessage, Purpose};
-use dlc_protocol::results::Row;
-use dlc_protocol::types::{Rng, Time};
-use dlc_protocol::{
-    Frame, PROTOCOL_VERSION, decode, decode_datagram, encode, read_frame, write_message,
-};
 use dlc_transport::secure::{Channel, DatagramSessions, Key, Keyring};
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::row::Row;
+use dlc_types::{Rng, Time, decode, encode};
 use image::{DynamicImage, ImageFormat};
 use test_support::bombs;
 

@@ -1,9 +1,9 @@
 //! The fuzz targets for shards and lists.
 
 use dlc_datasets::{Listing, Source, check_parquet, list_shard};
-use dlc_protocol::source::kept::KeptColumn;
-use dlc_protocol::source::listing::{Cursor, PAGE_INPUTS_MAX};
-use dlc_protocol::source::selection::Selection;
+use dlc_types::source::kept::KeptColumn;
+use dlc_types::source::listing::{Cursor, PAGE_INPUTS_MAX};
+use dlc_types::source::selection::Selection;
 use parquet::data_type::ByteArrayType;
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;

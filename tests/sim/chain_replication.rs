@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use dlc_messages::peer::TargetAck;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::peer::TargetAck;
-use dlc_protocol::types::BlobId;
 use dlc_transport::CONNECT_TIMEOUT;
 use dlc_transport::push::{Chain, Push, Targets};
+use dlc_types::BlobId;
 
 use crate::event_loop::{BootId, Sim};
 use crate::network::HostId;

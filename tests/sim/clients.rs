@@ -10,12 +10,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::model::{Model, ModelKey, ModelOrigin};
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{Digest, FileName, JobId, ModelName, RequestId, Version};
+use dlc_messages::client::{JobSummary, NodeRequest, ReadRequest, Refusal, Reply, Request};
+use dlc_messages::model::Model;
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::job::{JobSpec, OutputSpec};
+use dlc_types::model::{ModelKey, ModelOrigin};
+use dlc_types::{Digest, FileName, JobId, ModelName, RequestId, Version};
 use test_checkers::history::{Histories, History};
 use test_checkers::linearizability::Response;
 

@@ -1,7 +1,7 @@
 //! Per-process clocks. Each drifts by up to 1 % in either direction, and keeps running while its
 //! process is paused.
 
-use dlc_protocol::types::{Rng, Time, WallTime};
+use dlc_types::{Rng, Time, WallTime};
 
 const DRIFT_PPM_MAX: u64 = 10_000;
 const MILLION: i128 = 1_000_000;

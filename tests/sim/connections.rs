@@ -9,11 +9,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dlc_membership::{ExchangeError, ExchangeId};
+use dlc_messages::membership::{MembershipReply, MembershipRequest};
+use dlc_messages::peer::PeerMessage;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::types::{ServerId, Time, View};
-use dlc_protocol::{decode, encode};
+use dlc_types::{ServerId, Time, View, decode, encode};
 
 use crate::event_loop::{Action, BootId, Sim};
 use crate::host::{HostProcess, PingInput};

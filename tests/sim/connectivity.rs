@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{FileName, REPLICAS};
+use dlc_types::{FileName, REPLICAS};
 
 use crate::event_loop::Sim;
 use crate::faults::Fault;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::types::{BlobId, DiskState, FileName, JobId, MemberState, ServerId, Time};
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::{BlobId, DiskState, FileName, JobId, MemberState, ServerId, Time};
 use test_checkers::Failure;
 use test_checkers::history::CatalogVersion;
 use test_checkers::linearizability::Verdict;

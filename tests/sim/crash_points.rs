@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{Rng, Time};
+use dlc_types::{Rng, Time};
 
 use crate::event_loop::Sim;
 use crate::faults::Fault;

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{Refusal, Reply, Request};
-use dlc_protocol::source::datasets::{DatasetCommand, DatasetEntry, DatasetUpload};
-use dlc_protocol::types::{BlobId, FileName, RequestId, Rng, Time};
+use dlc_messages::client::{Refusal, Reply, Request};
+use dlc_messages::datasets::{DatasetCommand, DatasetEntry, DatasetUpload};
+use dlc_types::{BlobId, FileName, RequestId, Rng, Time};
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

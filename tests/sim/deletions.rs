@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::sdfs::SdfsMessage;
-use dlc_protocol::types::{BlobId, Index, REPLICAS, ServerId, StorageId};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::sdfs::SdfsMessage;
 use dlc_raft::Role;
+use dlc_types::{BlobId, Index, REPLICAS, ServerId, StorageId};
 
 use crate::event_loop::{BootId, Sim};
 use crate::network::HostId;

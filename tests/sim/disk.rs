@@ -11,11 +11,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use dlc_protocol::raft::{Entry, Payload};
-use dlc_protocol::types::{
-    BlobId, ClusterId, Digest, Incarnation, Index, Rng, ServerId, StorageId, Term,
-};
+use dlc_messages::raft::{Entry, Payload};
 use dlc_raft::{LogWrite, PersistentState};
+use dlc_types::{BlobId, ClusterId, Digest, Incarnation, Index, Rng, ServerId, StorageId, Term};
 
 /// A replica of a blob on this disk.
 #[derive(Clone, Debug)]

@@ -6,10 +6,9 @@
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::types::{BlobId, DiskState, FileName, Rng, Time};
 use dlc_raft::DISK_STALL_TIMEOUT;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{BlobId, DiskState, FileName, Rng, Time, failpoints};
 
 use crate::event_loop::{BootId, Sim};
 use crate::faults::Fault;

@@ -9,14 +9,13 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dlc_messages::scheduler::task::{Task, TaskResult};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::model::{ModelKey, OutputKind};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::task::{Task, TaskResult};
-use dlc_protocol::types::{JobId, Time};
+use dlc_types::failure::LoadFailure;
+use dlc_types::job::{JobSpec, OutputSpec};
+use dlc_types::model::{ModelKey, OutputKind};
+use dlc_types::outcome::Outcome;
+use dlc_types::{InputSet, JobId, Time};
 
 use crate::clients::model_key;
 use crate::event_loop::Sim;

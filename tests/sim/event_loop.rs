@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
-use dlc_protocol::types::{NodeId, Rng, Time};
+use dlc_types::{NodeId, Rng, Time};
 
 use crate::availability::HealthSamples;
 use crate::clients::Clients;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::JobSummary;
-use dlc_protocol::scheduler::JobControl;
-use dlc_protocol::types::Time;
+use dlc_messages::client::JobSummary;
+use dlc_messages::scheduler::JobControl;
+use dlc_types::Time;
 
 use crate::faults::Fault;
 use crate::model_loads::{Load, LoadScript};

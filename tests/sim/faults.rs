@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::client::NodeRequest;
-use dlc_protocol::types::{Rng, ServerId, StorageId, Time};
+use dlc_messages::client::NodeRequest;
 use dlc_raft::Role;
+use dlc_types::{Rng, ServerId, StorageId, Time};
 use test_checkers::history::PutOutcome;
 
 use crate::event_loop::{BootId, Sim};

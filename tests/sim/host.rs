@@ -13,16 +13,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_membership::{ExchangeError, ExchangeId, Introducer, Membership};
+use dlc_messages::client::{NodeRequest, Reply, Request};
+use dlc_messages::membership::{MembershipReply, MembershipRequest};
+use dlc_messages::scheduler::AssignmentId;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken, StartupState};
-use dlc_protocol::client::{NodeRequest, Reply, Request};
-use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::AssignmentId;
-use dlc_protocol::types::{
-    ClusterId, Health, Identity, NodeId, Rng, ServerId, Time, View, WallTime,
-};
 use dlc_transport::secure::{DatagramSessions, Key, Keyring};
+use dlc_types::model::ModelKey;
+use dlc_types::{ClusterId, Health, Identity, NodeId, Rng, ServerId, Time, View, WallTime};
 
 use crate::clock::Clock;
 use crate::connections::PeerState;

@@ -17,12 +17,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::raft::{Entry, MessageBody};
-use dlc_protocol::scheduler::AssignmentId;
-use dlc_protocol::types::{BlobId, Health, Index, JobId, ServerId, Term, Time, View, WallTime};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::raft::{Entry, MessageBody};
+use dlc_messages::scheduler::AssignmentId;
 use dlc_raft::Role;
 use dlc_scheduler::state::StoredInputs;
+use dlc_types::{BlobId, Health, Index, JobId, ServerId, Term, Time, View, WallTime};
 
 use crate::Counts;
 use crate::event_loop::Sim;

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::client::{JobInfo, JobStats, JobStatus, Refusal, Reply, Request};
-use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::types::{JobId, Rng};
+use dlc_messages::client::{JobInfo, JobStats, JobStatus, Refusal, Reply, Request};
+use dlc_messages::scheduler::{JobCommand, JobControl};
+use dlc_types::{JobId, Rng};
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

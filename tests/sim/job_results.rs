@@ -4,17 +4,17 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::client::JobStatus;
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::parts::WriterEvent;
-use dlc_protocol::results::{ResultSummary, Row, page_name, stored_parts_prefix};
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::scheduler::splits::SplitContent;
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{FileName, JobId, REPLICAS};
+use dlc_messages::client::JobStatus;
+use dlc_messages::log::{Change, LogCommand};
+use dlc_messages::results::{ResultSummary, page_name, stored_parts_prefix};
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::scheduler::splits::SplitContent;
+use dlc_messages::scheduler::writer::WriterEvent;
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::state::Job;
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::row::Row;
+use dlc_types::{FileName, JobId, REPLICAS, UploadedFile};
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::leases::InputRef;
-use dlc_protocol::scheduler::task::Task;
-use dlc_protocol::types::{JobId, Time};
+use dlc_messages::scheduler::leases::InputRef;
+use dlc_messages::scheduler::task::Task;
+use dlc_types::outcome::Outcome;
+use dlc_types::{JobId, Time};
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

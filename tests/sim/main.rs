@@ -63,9 +63,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::types::Time;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Time, failpoints};
 
 use self::event_loop::Sim;
 use self::invariants::Violation;

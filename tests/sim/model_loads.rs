@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dlc_messages::model::ModelFiles;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::model::{ModelFiles, ModelKey};
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::types::Time;
+use dlc_types::Time;
+use dlc_types::failure::LoadFailure;
+use dlc_types::model::ModelKey;
 
 use crate::endpoints;
 use crate::event_loop::Sim;

@@ -2,7 +2,7 @@
 //! `failpoints`.
 
 use clap::ValueEnum as _;
-use dlc_protocol::failpoints::Failpoint;
+use dlc_types::failpoints::Failpoint;
 
 use crate::disk_faults::put_while_disks_hang_and_a_voter_leaves;
 use crate::{env_var, sweep};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{Rng, Time};
+use dlc_types::{Rng, Time};
 
 /// Microseconds per byte on a slow link.
 pub const SLOW_LINK_MICROS_PER_BYTE: u64 = 8;

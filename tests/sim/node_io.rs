@@ -9,18 +9,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_messages::scheduler::leases::InputRef;
+use dlc_messages::scheduler::task::{Task, TaskInput, TaskResult};
+use dlc_messages::sdfs::Placement;
 use dlc_node::io::{JobFileUpload, NodeEvent};
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::scheduler::leases::InputRef;
-use dlc_protocol::scheduler::task::{Task, TaskInput, TaskResult};
-use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
-use dlc_protocol::source::listing::{ListedFile, Locator};
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, NodeId, Time};
 use dlc_raft::LogWrite;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
 use dlc_transport::push::Targets;
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::source::listing::{ListedFile, Locator};
+use dlc_types::{Blob, BlobId, Digest, FileName, JobId, LocatedBlob, NodeId, Time, UploadedFile};
 
 use crate::chain_replication::PushEvent;
 use crate::event_loop::Sim;

@@ -29,10 +29,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
-use dlc_protocol::job::{JobSpec, SinkSpec};
-use dlc_protocol::parts::{PartsSpec, RunId, TableChange};
-use dlc_protocol::types::{BlobId, JobId, Rng, Time};
 use dlc_tables::{Goal, Writer, WriterOrders};
+use dlc_types::job::{JobSpec, SinkSpec};
+use dlc_types::parts::{PartsSpec, RunId, TableChange};
+use dlc_types::{BlobId, JobId, Rng, Time};
 
 use self::checks::History;
 use self::crash_points::CrashPoint;

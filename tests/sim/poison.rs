@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::leases::InputRef;
-use dlc_protocol::scheduler::task::{Task, TaskInput};
-use dlc_protocol::types::{Digest, JobId};
+use dlc_messages::scheduler::leases::InputRef;
+use dlc_messages::scheduler::task::{Task, TaskInput};
+use dlc_types::outcome::Outcome;
+use dlc_types::{Digest, JobId};
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::JobStatus;
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::model::precision::{Arithmetic, ArithmeticChoice, Precision};
+use dlc_messages::client::JobStatus;
+use dlc_types::job::JobSpec;
+use dlc_types::model::precision::{Arithmetic, ArithmeticChoice, Precision};
 
 use crate::clients::model_key;
 use crate::faults::Fault;

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::client::{NodeRequest, Reply, Request};
-use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, FileName};
+use dlc_messages::client::{NodeRequest, Reply, Request};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::{Blob, BlobId, FileName, UploadedFile};
 
 use crate::event_loop::Sim;
 use crate::faults::Fault;

@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStatus, JobSummary};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::JobControl;
-use dlc_protocol::scheduler::failure::{Failure, Fault, RECOVERY_TIME_MAX};
-use dlc_protocol::types::{JobId, Time};
+use dlc_messages::client::{JobStatus, JobSummary};
+use dlc_messages::scheduler::JobControl;
+use dlc_types::failure::{Failure, Fault, RECOVERY_TIME_MAX};
+use dlc_types::outcome::Outcome;
+use dlc_types::{JobId, Time};
 
 use crate::event_loop::Sim;
 use crate::faults;

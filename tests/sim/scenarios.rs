@@ -5,9 +5,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use dlc_messages::client::{NodeRequest, ReadRequest, Reply, Request};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, Request};
-use dlc_protocol::types::{DiskState, FileName, Health, Time};
+use dlc_types::{DiskState, FileName, Health, Time};
 
 use crate::event_loop::{BootId, Sim};
 use crate::faults::Fault;
@@ -132,7 +132,7 @@ impl Scenario {
         (leader, (leader + 1) % self.0.node_count)
     }
 
-    fn under_replicated(&mut self, id: HostId) -> dlc_protocol::client::UnderReplicated {
+    fn under_replicated(&mut self, id: HostId) -> dlc_messages::client::UnderReplicated {
         match self.request(id, ReadRequest::UnderReplicated) {
             Reply::UnderReplicated(under) => under,
             other => panic!("{other:?}"),

@@ -9,15 +9,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_messages::scheduler::listing::{ListRequest, SharedFile};
+use dlc_messages::scheduler::task::Listed;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::task::Listed;
-use dlc_protocol::source::listing::{
-    Access, Cursor, CursorId, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage,
-    Locator, RelativePath, ShardFailure, SharedFile, Source, Survey, Witness,
+use dlc_types::outcome::Outcome;
+use dlc_types::source::listing::{
+    Access, Cursor, CursorId, FilePart, FileStamp, Findings, ListedFile, ListedPage, Locator,
+    RelativePath, ShardFailure, Source, Survey, Witness,
 };
-use dlc_protocol::source::selection::Selection;
-use dlc_protocol::types::{Digest, JobId, Rng, Time};
+use dlc_types::source::selection::Selection;
+use dlc_types::{Digest, JobId, Rng, Time};
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

@@ -6,12 +6,12 @@
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use dlc_protocol::client::UploadRequest;
-use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::source::datasets::{
+use dlc_messages::client::UploadRequest;
+use dlc_messages::datasets::{
     DatasetCommand, DatasetEntry, DatasetUpload, RENEWAL_INTERVAL, TEMPORARY_TTL,
 };
-use dlc_protocol::types::{FileName, FileRole};
+use dlc_types::job::{JobSpec, SourceSpec};
+use dlc_types::{FileName, FileRole};
 use test_checkers::Failure;
 
 use crate::clients::model_key;

@@ -5,7 +5,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 pub struct Trace {
     hash: DefaultHasher,

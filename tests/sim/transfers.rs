@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use dlc_protocol::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
-use dlc_protocol::types::{BlobId, Digest, FileName, REPLICAS, Time, Version};
+use dlc_messages::client::{ReadRequest, Refusal, Reply, Request, UploadRequest};
+use dlc_messages::sdfs::LocatedVersion;
 use dlc_sdfs::upload::{Upload, UploadOutput};
 use dlc_transport::push::Targets;
+use dlc_types::{BlobId, Digest, FileName, LocatedBlob, REPLICAS, Time, Version};
 use test_checkers::history::{PutId, ReadId};
 
 use crate::chain_replication::PushEvent;

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use dlc_protocol::client::{JobSummary, ReadRequest, Reply, Straggler};
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::scheduler::JobControl;
+use dlc_messages::client::{JobSummary, ReadRequest, Reply, Straggler};
+use dlc_messages::scheduler::JobControl;
+use dlc_types::job::JobSpec;
 
 use crate::clients::model_key;
 use crate::event_loop::Sim;

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dlc_messages::scheduler::listing::{ListRequest, SharedFile};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
-use dlc_protocol::source::listing::{ListRequest, ListedPage, Locator, SharedFile};
-use dlc_protocol::types::{Digest, JobId, Time};
 use dlc_scheduler::state::Job;
+use dlc_types::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_types::outcome::Outcome;
+use dlc_types::source::listing::{ListedPage, Locator};
+use dlc_types::{Digest, JobId, Time};
 
 use crate::event_loop::Sim;
 use crate::faults::Fault;

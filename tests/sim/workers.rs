@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{NodeRequest, Refusal, Reply};
-use dlc_protocol::sdfs::LocatedBlob;
+use dlc_messages::client::{NodeRequest, Refusal, Reply};
 use dlc_raft::Role;
+use dlc_types::LocatedBlob;
 
 use crate::event_loop::Sim;
 use crate::faults::Fault;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::scheduler::JobControl;
-use dlc_protocol::types::{FileName, Rng, Time};
+use dlc_messages::scheduler::JobControl;
+use dlc_types::{FileName, Rng, Time};
 
 use crate::clients::FileContent;
 use crate::datasets::{self, DatasetOperation};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::types::{Digest, Rng};
+use dlc_types::{Digest, Rng};
 use image::{Rgb, RgbImage};
 
 use crate::Process;

@@ -32,7 +32,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::WireError;
+use dlc_messages::WireError;
 use dlc_transport::secure::{Channel, Key, Keyring};
 
 /// The cluster key of every test cluster.

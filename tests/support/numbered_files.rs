@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::source::patterns::Pattern;
+use dlc_types::source::patterns::Pattern;
 
 /// Returns the path of the file with this number.
 pub(crate) fn numbered(pattern: &Path, number: usize) -> PathBuf {

@@ -3,7 +3,7 @@
 use clap::Parser as _;
 use clap::error::ErrorKind;
 use dlc_client::Client;
-use dlc_protocol::client::EventFilter;
+use dlc_messages::client::EventFilter;
 use serde_json::{Value, json};
 
 use crate::command::Command;

@@ -4,8 +4,8 @@
 
 use clap::{CommandFactory as _, Parser};
 use dlc_client::jobs::request::parse_dataset;
-use dlc_protocol::text::positive;
-use dlc_protocol::types::{FileName, JobId};
+use dlc_types::text::positive;
+use dlc_types::{FileName, JobId};
 
 use crate::CommandError;
 use crate::embeddings::search::SearchArguments;

@@ -20,12 +20,12 @@ use dlc_client::registry::TableModel;
 use dlc_client::{Client, ErrorKind};
 use dlc_datasets::{LABELS_FILE, RecordedJob, SavedTable, TableModelError};
 use dlc_evaluation::{Classes, Origin, RowsSummary};
+use dlc_messages::client::PublishedModel;
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::source::scheme::{SchemeError, check_scheme};
 use dlc_rows::EmbeddingRow;
+use dlc_types::job::OutputSpec;
+use dlc_types::source::scheme::{SchemeError, check_scheme};
 
 use crate::CommandError;
 use crate::error::Failure;

@@ -8,8 +8,8 @@ use dlc_evaluation::EvaluationError;
 use dlc_evaluation::detection::AnnotationsError;
 use dlc_evaluation::linear_probe::ExamplesError;
 use dlc_os::atomic_file::WriteError;
-use dlc_protocol::types::NameError;
 use dlc_rows::TableError;
+use dlc_types::NameError;
 
 pub(crate) const EXIT_FAILURE: u8 = 1;
 pub(crate) const EXIT_USAGE: u8 = 2;

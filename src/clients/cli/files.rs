@@ -8,9 +8,9 @@ pub(crate) mod datasets;
 
 use dlc_client::transfer::Consistency;
 use dlc_client::{Client, ask, transfer};
-use dlc_protocol::client::{NodeRequest, ReadRequest, Reply, StoredVersion, UnderReplicated};
-use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion};
-use dlc_protocol::types::{Blob, FileName, Member, Version};
+use dlc_messages::client::{NodeRequest, ReadRequest, Reply, StoredVersion, UnderReplicated};
+use dlc_messages::sdfs::{CatalogCommand, LocatedVersion};
+use dlc_types::{Blob, FileName, Member, Version};
 use indicatif::DecimalBytes;
 use serde_json::{Value, json};
 
@@ -205,7 +205,7 @@ pub(crate) fn describe_degraded_nodes(under: &UnderReplicated) -> String {
         text += &format!("\nthe disk of {node} {disk}");
     }
     for node in &under.slow {
-        text += &format!("\n{node} {}", dlc_protocol::types::SLOW_LINK_WARNING);
+        text += &format!("\n{node} {}", dlc_types::SLOW_LINK_WARNING);
     }
     for (node, addr) in &under.unreachable {
         text += &format!("\n{}", tcp_blocked_message("the coordinator", node, *addr));

@@ -12,11 +12,11 @@ use dlc_evaluation::report::render_gallery;
 use dlc_evaluation::tile::Tile;
 use dlc_image::isolated;
 use dlc_model::postprocess;
-use dlc_protocol::encoding::json;
-use dlc_protocol::encoding::json::JsonKind;
-use dlc_protocol::results::{Row, RowImage};
-use dlc_protocol::source::selection::{Format, Selection};
 use dlc_storage::{ShareError, Shares};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::row::{Row, RowImage};
+use dlc_types::source::selection::{Format, Selection};
 use serde::Deserialize;
 use serde_json::json;
 

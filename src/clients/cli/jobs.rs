@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ask};
+use dlc_messages::client::{JobInfo, JobStatus, JobSummary, ReadRequest, Reply};
+use dlc_messages::scheduler::{JobCommand, JobControl};
 use dlc_os::terminal::{counted, notice};
-use dlc_protocol::client::{JobInfo, JobStatus, JobSummary, ReadRequest, Reply};
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
+use dlc_types::metrics::accuracy::Accuracy;
 use serde_json::{Value, json};
 
 use crate::output::tables;

@@ -24,7 +24,7 @@ mod temporary_disk;
 mod tests;
 
 pub use dlc_import::check_description;
-use dlc_protocol::client::EventFilter;
+use dlc_messages::client::EventFilter;
 use serde_json::Value;
 
 pub use self::error::CommandError;

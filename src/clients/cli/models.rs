@@ -9,10 +9,10 @@ use std::path::Path;
 
 use dlc_client::registry::{LocalModelError, published, saved_linear_probes};
 use dlc_client::{Client, ClientError, ErrorKind, registry};
+use dlc_messages::client::PublishedModel;
 use dlc_model::postprocess::OutputRequest;
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::{ModelOrigin, OutputKind};
-use dlc_protocol::types::ModelName;
+use dlc_types::ModelName;
+use dlc_types::model::{ModelOrigin, OutputKind};
 use serde_json::json;
 
 use crate::output::tables;

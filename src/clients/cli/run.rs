@@ -3,8 +3,8 @@
 use dlc_client::Client;
 use dlc_client::jobs::IfIncomplete;
 use dlc_client::transfer::Consistency;
-use dlc_protocol::scheduler::JobControl;
-use dlc_protocol::types::FileName;
+use dlc_messages::scheduler::JobControl;
+use dlc_types::FileName;
 use serde_json::json;
 
 use crate::cluster::dashboard::dashboard;

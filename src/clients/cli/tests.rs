@@ -5,12 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_client::{Client, transfer};
-use dlc_protocol::client::{ConnectionRequest, Reply, Request};
-use dlc_protocol::peer::{BlobReply, BlobRequest, Hello, Purpose};
-use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
-use dlc_protocol::types::{Blob, Digest, FileName, Member, MemberState, Version};
-use dlc_protocol::{WireError, read_message, write_chunk, write_message};
+use dlc_messages::client::{ConnectionRequest, Reply, Request};
+use dlc_messages::peer::{BlobReply, BlobRequest, Hello, Purpose};
+use dlc_messages::sdfs::LocatedVersion;
+use dlc_messages::{WireError, read_message, write_chunk, write_message};
 use dlc_transport::secure::{Key, Keyring};
+use dlc_types::{Blob, Digest, FileName, LocatedBlob, Member, MemberState, Version};
 use test_fixtures::{blob, member};
 use test_support::accept;
 

@@ -1,7 +1,7 @@
 //! Uploads, lists and downloads datasets.
 //!
 //! Where a function takes the name of a dataset, it also takes a
-//! [pattern](dlc_protocol::source::patterns::Pattern) over the SDFS files, in which `cat.jpg` means
+//! [pattern](dlc_types::source::patterns::Pattern) over the SDFS files, in which `cat.jpg` means
 //! `cat*.jpg`.
 
 mod download;
@@ -10,9 +10,9 @@ mod pages;
 mod temporary;
 mod upload;
 
-use dlc_protocol::client::{ReadRequest, Reply};
-use dlc_protocol::source::datasets::{DatasetCommand, DatasetInfo};
-use dlc_protocol::types::FileName;
+use dlc_messages::client::{ReadRequest, Reply};
+use dlc_messages::datasets::{DatasetCommand, DatasetInfo};
+use dlc_types::FileName;
 
 pub use self::download::{LabelsFile, download};
 pub use self::local::{DatasetError, LocalDataset};

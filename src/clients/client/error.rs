@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use dlc_import::{HubError, ImportError};
+use dlc_messages::WireError;
+use dlc_messages::client::Refusal;
+use dlc_messages::datasets::DatasetRefusal;
 use dlc_os::atomic_file::WriteError;
 use dlc_os::signals::Interrupted;
-use dlc_protocol::WireError;
-use dlc_protocol::client::Refusal;
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::source::datasets::DatasetRefusal;
-use dlc_protocol::types::NameError;
+use dlc_types::NameError;
+use dlc_types::failure::LoadFailure;
 
 /// An error from a client operation.
 #[derive(Debug, thiserror::Error)]

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use dlc_messages::client::{NodeRequest, Refusal, Reply};
 use dlc_os::progress;
-use dlc_protocol::client::{NodeRequest, Refusal, Reply};
 
 use crate::{Client, ClientError, ask};
 

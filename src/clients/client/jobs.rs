@@ -13,18 +13,18 @@ mod thumbnails;
 
 use std::time::{Duration, Instant};
 
+use dlc_messages::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
+use dlc_messages::scheduler::JobCommand;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_os::terminal::notice;
-use dlc_protocol::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::{IdempotencyKey, JobSpec, OutputSpec, SinkSpec, SourceSpec};
-use dlc_protocol::model::{ModelOrigin, OutputKind};
-use dlc_protocol::parts::{PartsSpec, RunId};
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::{Digest, JobId};
 pub use dlc_storage::ClientView;
+use dlc_types::job::{IdempotencyKey, JobSpec, OutputSpec, SinkSpec, SourceSpec};
+use dlc_types::model::{ModelOrigin, OutputKind};
+use dlc_types::parts::{PartsSpec, RunId};
+use dlc_types::{Digest, JobId};
 
 pub use self::error::ResultsError;
 pub use self::last_rows::RowLimit;
@@ -244,7 +244,7 @@ fn resolve_output(request: &OutputRequest, manifest: &Manifest) -> Result<Output
 fn digest_of_labels(labels: &[String]) -> Digest {
     // Tables record this digest, so its encoding must not change, although it is redundant.
     let texts = Vec::from_iter(labels.iter().map(|label| (label, vec![label], None::<String>)));
-    Digest::of(&dlc_protocol::encode(&texts))
+    Digest::of(&dlc_types::encode(&texts))
 }
 
 /// Returns the output settings of a job with `--out DIR/`, which are `parts` with a random id for

@@ -18,7 +18,7 @@
 //! ```no_run
 //! use dlc_client::{Client, Keyring, jobs, registry};
 //! use dlc_model::postprocess::classification::prediction;
-//! use dlc_protocol::job::JobSpec;
+//! use dlc_types::job::JobSpec;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let keyring = Keyring::load("cluster.key".as_ref())?;
@@ -51,18 +51,18 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use dlc_os::progress;
-use dlc_protocol::client::{
+use dlc_messages::client::{
     ConnectionRequest, NodeRequest, Refusal, Reply, Request, RequestHandler, Role,
 };
-use dlc_protocol::log::Change;
-use dlc_protocol::peer::Purpose;
-use dlc_protocol::types::RequestId;
-use dlc_protocol::{WireError, read_message, send_message};
+use dlc_messages::log::Change;
+use dlc_messages::peer::Purpose;
+use dlc_messages::{WireError, read_message, send_message};
+use dlc_os::progress;
 use dlc_sdfs::upload::ATTEMPTS_MAX;
 use dlc_transport::secure::Channel;
 pub use dlc_transport::secure::Keyring;
 use dlc_transport::{Dialer, dial};
+use dlc_types::RequestId;
 
 pub use self::error::{ClientError, ErrorKind};
 

@@ -8,9 +8,9 @@
 mod download;
 mod upload;
 
-use dlc_protocol::client::{ReadRequest, Reply};
-use dlc_protocol::sdfs::LocatedVersion;
-use dlc_protocol::types::FileName;
+use dlc_messages::client::{ReadRequest, Reply};
+use dlc_messages::sdfs::LocatedVersion;
+use dlc_types::FileName;
 
 pub use self::download::{Consistency, DownloadError, get};
 pub(crate) use self::download::{

@@ -8,8 +8,8 @@ use dlc_model::postprocess::class_names::ClassNames;
 use dlc_model::postprocess::classification;
 use dlc_os::progress;
 use dlc_os::terminal::counted;
-use dlc_protocol::metrics::accuracy::is_meaningful;
 use dlc_storage::Root;
+use dlc_types::metrics::accuracy::is_meaningful;
 use indicatif::HumanCount;
 
 use crate::job::{EndedJob, EvaluationError};

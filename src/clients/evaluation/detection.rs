@@ -16,9 +16,10 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use dlc_model::postprocess::detection::{self, Detections};
-use dlc_protocol::results::{Row, RowImage};
-use dlc_protocol::source::address::redact;
+use dlc_model::postprocess::detection;
+use dlc_model::postprocess::detection::Detections;
+use dlc_types::row::{Row, RowImage};
+use dlc_types::source::address::redact;
 
 pub use self::annotations::{Annotations, AnnotationsError, AnnotationsProblem};
 pub use self::gallery::{BoxKind, DrawnBox, DrawnImage, Gallery};

@@ -2,8 +2,8 @@
 //! evaluated.
 
 use dlc_datasets::LabelsError;
-use dlc_protocol::results::{Row, RowImage};
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
+use dlc_types::row::{Row, RowImage};
 
 use crate::metrics::TooManyClasses;
 use crate::summary::Origin;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_os::terminal::counted;
-use dlc_protocol::results::RowImage;
+use dlc_types::row::RowImage;
 use ndarray::Array2;
 
 pub use self::examples::{Example, Examples, ExamplesError};
@@ -228,7 +228,7 @@ fn folds(examples: &Examples, images: &[usize], originals: &[usize]) -> Vec<Fold
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::types::Rng;
+    use dlc_types::Rng;
 
     use super::*;
 

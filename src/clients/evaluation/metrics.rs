@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use dlc_os::terminal::counted;
-use dlc_protocol::results::RowImage;
+use dlc_types::row::RowImage;
 use indicatif::HumanCount;
 
 /// The title of the confusion matrix's last column, which counts failed images and predictions that

@@ -10,7 +10,7 @@ mod page;
 mod probe;
 mod sample;
 
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 
 pub use self::boxes::render_comparison;
 pub use self::gallery::render_gallery;

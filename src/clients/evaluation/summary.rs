@@ -3,10 +3,10 @@
 use std::fmt;
 use std::num::NonZero;
 
+use dlc_messages::results::{FileLocation, ResultSummary};
 use dlc_os::terminal::counted;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::results::{FileLocation, ResultSummary};
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
+use dlc_types::job::OutputSpec;
 
 /// Where the rows of an evaluation come from.
 #[derive(Clone, Debug, PartialEq, Eq)]

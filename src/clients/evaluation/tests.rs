@@ -1,11 +1,12 @@
 //! Hand-computed cases. `tests/cluster/evaluation.rs` has the comparison with scikit-learn.
 
+use dlc_messages::results::{FileLocation, ResultSummary};
 use dlc_model::postprocess::classification;
-use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::{FileLocation, ResultSummary, Row, RowImage};
-use dlc_protocol::types::{Digest, JobId, ModelName};
+use dlc_types::job::{JobSpec, OutputSpec};
+use dlc_types::model::ModelKey;
+use dlc_types::outcome::Outcome;
+use dlc_types::row::{Row, RowImage};
+use dlc_types::{Digest, JobId, ModelName};
 
 use crate::classification::{evaluate, explain_absence, unknown_labels};
 use crate::metrics::{CLASSES_MAX, Evaluation, Evaluator, Prediction};

@@ -6,14 +6,15 @@ mod captions;
 mod figure;
 mod neighbors;
 
+use dlc_model::postprocess;
 use dlc_model::postprocess::class_names::ClassNames;
-use dlc_model::postprocess::classification::{self, Prediction};
-use dlc_model::postprocess::{self, detection, maps};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::{Row, RowImage};
+use dlc_model::postprocess::classification::Prediction;
+use dlc_model::postprocess::{classification, detection, maps};
 use dlc_rows::ColumnType;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
+use dlc_types::row::{Row, RowImage};
 
 use self::figure::Line;
 pub use self::figure::Palette;

@@ -39,7 +39,7 @@ impl From<HttpError> for Response {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::client::Refusal;
+    use dlc_messages::client::Refusal;
 
     use super::*;
 

@@ -13,7 +13,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::{Client, jobs};
 use dlc_evaluation::tile::Palette;
 use dlc_os::small_lru::SmallLru;
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
 use parking_lot::Mutex;
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! A node's HTTP server: the dashboard, `/metrics`, the health checks and `/api`.
 //!
 //! The server is an ordinary client of its own node, which it reaches through an in-process
-//! [`RequestHandler`](dlc_protocol::client::RequestHandler). Responses are cached for about a
+//! [`RequestHandler`](dlc_messages::client::RequestHandler). Responses are cached for about a
 //! second, so many open dashboards cost the cluster no more than one.
 //!
 //! | module | responsibility |
@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use dlc_client::Client;
 use dlc_http_client::tls_provider;
-use dlc_protocol::client::DashboardAddress;
+use dlc_messages::client::DashboardAddress;
 use dlc_transport::{host_name, listen_on_wildcard};
 use rcgen::CertifiedKey;
 use ring::digest::{SHA256, digest};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use dlc_protocol::results::ResultSummary;
+use dlc_messages::results::ResultSummary;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 

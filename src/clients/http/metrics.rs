@@ -5,7 +5,7 @@ mod cluster;
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::Counter;
+use dlc_messages::Counter;
 
 pub(crate) use self::cluster::ClusterSnapshot;
 

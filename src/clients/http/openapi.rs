@@ -6,7 +6,8 @@
 use std::sync::LazyLock;
 
 use dlc_client::jobs::request::JobRequest;
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use schemars::JsonSchema as _;
 use schemars::generate::SchemaSettings;
 use serde_json::Value;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ask};
-use dlc_protocol::client::{ConnectionRequest, NodeRequest, ReadRequest, Refusal, Reply, Role};
-use dlc_protocol::types::MemberState;
+use dlc_messages::client::{ConnectionRequest, NodeRequest, ReadRequest, Refusal, Reply, Role};
+use dlc_types::MemberState;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 

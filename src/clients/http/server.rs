@@ -10,15 +10,13 @@ use std::time::Duration;
 use dlc_client::Client;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::HttpError;
 use crate::admission::{INITIAL_TIMEOUT, STALL_MAX, Slot, Slots};
-use crate::assets;
 use crate::auth::{self, Clearance, ConnectionInfo};
 use crate::gallery::Gallery;
 use crate::jobs::{self, JobRoute, TableRequest};
 use crate::message::{ChunkedBody, HeadError, Method, Request, Response, read_head};
-use crate::openapi;
 use crate::routes::{CommandRunner, Routes};
+use crate::{HttpError, assets, openapi};
 
 /// The size of each read from a request body, in bytes.
 const READ_CHUNK_BYTES: usize = 64 << 10;

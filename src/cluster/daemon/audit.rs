@@ -1,11 +1,11 @@
 //! Selects the client requests for the audit log: those that stop, delete or replace something.
 
-use dlc_protocol::client::{NodeRequest, Request};
-use dlc_protocol::log::Change::{Catalog, Dataset, Job};
-use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::source::datasets::DatasetCommand;
-use dlc_protocol::types::FileRole;
+use dlc_messages::client::{NodeRequest, Request};
+use dlc_messages::datasets::DatasetCommand;
+use dlc_messages::log::Change::{Catalog, Dataset, Job};
+use dlc_messages::scheduler::{JobCommand, JobControl};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::FileRole;
 
 /// Describes `request` as a verb phrase, or returns `None` if it is not audited.
 pub(crate) fn describe(request: &Request) -> Option<String> {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use dlc_protocol::types::{Time, WallTime};
+use dlc_types::{Time, WallTime};
 
 /// Monotonic time since the process started.
 #[derive(Clone, Copy, Debug)]

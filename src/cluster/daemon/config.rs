@@ -20,10 +20,10 @@ use clap::{CommandFactory, Parser};
 use dlc_endpoint::Server;
 use dlc_model::backend::Device;
 use dlc_os::dirs::user_dir;
-use dlc_protocol::types::NodeId;
 use dlc_storage::{ShareError, Shares, Writable};
 use dlc_transport::host_name;
 use dlc_transport::secure::{KeyError, Keyring, TokenScope};
+use dlc_types::NodeId;
 
 use self::endpoints::EndpointArguments;
 pub use self::endpoints::EndpointError;

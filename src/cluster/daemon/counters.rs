@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dlc_protocol::Counter;
+use dlc_messages::Counter;
 
 /// The value of every [`Counter`] in this process.
 #[derive(Debug)]

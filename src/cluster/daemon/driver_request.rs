@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
-use dlc_protocol::client::{Reply, Request};
-use dlc_protocol::peer::AuditEntry;
-use dlc_protocol::types::BlobId;
+use dlc_messages::client::{Reply, Request};
+use dlc_messages::peer::AuditEntry;
+use dlc_types::BlobId;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);

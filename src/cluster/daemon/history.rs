@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 
-use dlc_protocol::client::{EventFilter, EventTopic, RecordedEvent};
-use dlc_protocol::types::{NodeId, WallTime};
+use dlc_messages::client::{EventFilter, EventTopic, RecordedEvent};
+use dlc_types::{NodeId, WallTime};
 use parking_lot::Mutex;
 
 /// Maximum number of events in the history. The oldest events are dropped first.

@@ -13,15 +13,14 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
 use dlc_endpoint::Endpoints;
+use dlc_messages::Counter;
+use dlc_messages::client::{EventTopic, Reply};
+use dlc_messages::peer::PeerMessage;
 use dlc_model::postprocess::StopSignal;
 use dlc_node::Node;
 use dlc_node::io::{NodeEvent, Output, RequestToken};
-use dlc_protocol::Counter;
-use dlc_protocol::client::{EventTopic, Reply};
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{ServerId, View};
 use dlc_raft::LogWrite;
+use dlc_types::{LocatedBlob, ServerId, View};
 
 use crate::channels::send_queued;
 use crate::driver_request::DriverRequest;

@@ -14,33 +14,32 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dlc_node::io::NodeEvent;
-use dlc_protocol::client::{
+use dlc_messages::client::{
     BLOB_SHARDS, ConnectionRequest, EventTopic, NodeRequest, PUT_FILES_MAX, Refusal, Reply,
     Request, UploadRequest, Verified,
 };
-use dlc_protocol::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
-use dlc_protocol::types::{Blob, BlobId, ServerId};
-use dlc_protocol::{
-    CHUNK_MAX, Counter, Frame, WireError, decode, frame_size, read_frame, read_message,
-    write_chunk, write_message,
+use dlc_messages::peer::{AuditEntry, BlobHeader, BlobReply, BlobRequest, PeerMessage, Purpose};
+use dlc_messages::{
+    CHUNK_MAX, Counter, Frame, WireError, frame_size, read_frame, read_message, write_chunk,
+    write_message,
 };
+use dlc_node::io::NodeEvent;
 use dlc_storage::Writable;
 use dlc_transport::push::{PushEvent, Targets, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
+use dlc_types::{Blob, BlobId, ServerId, decode};
 
-use crate::audit;
 use crate::disk::{BlobBatch, BlobStore};
 use crate::driver_request::{DriverRequest, call_driver};
 use crate::net::bandwidth;
 use crate::net::connections::{Connection, Service, call_membership, send_reply};
-use crate::parts;
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;
 use crate::storage::incoming::{ActiveUploads, IncomingUpload, StoreError};
 use crate::storage::scrub::Scrubber;
 use crate::thumbnails::Thumbnails;
 use crate::worker::local_models::LocalModels;
+use crate::{audit, parts};
 
 /// A connection for file transfers is closed after this long without a request, because the other
 /// side keeps idle connections indefinitely. Connections for client requests have no such limit: a

@@ -1,6 +1,6 @@
 //! The threads that store the result rows of jobs.
 //!
-//! Nodes stage [parts](dlc_protocol::parts) in the destination, and the writer renames them into
+//! Nodes stage [parts](dlc_types::parts) in the destination, and the writer renames them into
 //! the table.
 //!
 //! | module | runs on | does |

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_membership::{ExchangeError, ExchangeId};
-use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::types::{ClusterId, Health, NodeId};
+use dlc_messages::membership::{MembershipReply, MembershipRequest};
+use dlc_types::{ClusterId, Health, NodeId};
 
 use crate::channels::send_queued;
 use crate::config::ResolvedHosts;

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
+use dlc_messages::client::{DashboardAddress, NodeRequest, RequestHandler};
 use dlc_os::process::exit;
 use dlc_os::signals;
-use dlc_protocol::client::{DashboardAddress, NodeRequest, RequestHandler};
 
 use crate::disk::DiskError;
 use crate::net::address::external_ip;

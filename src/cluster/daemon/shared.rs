@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::Receiver;
+use dlc_messages::WireError;
+use dlc_messages::client::DashboardAddress;
 use dlc_os::small_lru::SmallLru;
-use dlc_protocol::WireError;
-use dlc_protocol::client::DashboardAddress;
-use dlc_protocol::types::{ClusterId, Digest, ServerId};
 use dlc_transport::secure::Keyring;
+use dlc_types::{ClusterId, Digest, ServerId};
 use parking_lot::RwLock;
 
 use self::connections::Connections;

@@ -11,8 +11,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use dlc_protocol::membership::JoinRefusal;
-use dlc_protocol::types::NodeId;
+use dlc_messages::membership::JoinRefusal;
+use dlc_types::NodeId;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;

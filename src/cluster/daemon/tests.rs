@@ -10,6 +10,13 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_image::InputImage;
+use dlc_messages::model::ModelFiles;
+use dlc_messages::peer::{Hello, PeerMessage, Purpose};
+use dlc_messages::raft::{Entry, Payload};
+use dlc_messages::read_message;
+use dlc_messages::scheduler::AssignmentId;
+use dlc_messages::scheduler::leases::InputRef;
+use dlc_messages::scheduler::task::{Prefetch, Task, TaskInput, TaskResult};
 use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
@@ -17,24 +24,16 @@ use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
 use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
-use dlc_protocol::job::Decoding;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::{ModelFiles, ModelKey};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::peer::{Hello, PeerMessage, Purpose};
-use dlc_protocol::raft::{Entry, Payload};
-use dlc_protocol::read_message;
-use dlc_protocol::scheduler::AssignmentId;
-use dlc_protocol::scheduler::leases::InputRef;
-use dlc_protocol::scheduler::task::{Prefetch, Task, TaskInput, TaskResult};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{
-    Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, Member,
-    MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,
-};
 use dlc_raft::{LogWrite, Snapshot};
 use dlc_transport::bind;
 use dlc_transport::secure::{Key, Keyring};
+use dlc_types::job::{Decoding, OutputSpec};
+use dlc_types::model::ModelKey;
+use dlc_types::outcome::Outcome;
+use dlc_types::{
+    Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, LocatedBlob,
+    Member, MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,
+};
 use test_support::accept;
 
 use super::driver_request::DriverRequest;
@@ -50,9 +49,8 @@ use super::worker::preprocess::{AssignedTask, PreprocessThread};
 use super::*;
 use crate::clock::Clock;
 use crate::config::{NameSource, NodeArguments};
-use crate::disk::Users;
 use crate::disk::tests::small_disk;
-use crate::disk::{BlobStore, DataDirectory, FREE_BYTES_MIN, Journal};
+use crate::disk::{BlobStore, DataDirectory, FREE_BYTES_MIN, Journal, Users};
 use crate::net::peers;
 use crate::shared::Shared;
 use crate::storage::{fetch, writers};
@@ -676,7 +674,7 @@ fn identity_is_saved_once_a_full_disk_has_space() {
     });
     let is_full = || loop {
         match events.recv_timeout(TIMEOUT) {
-            Ok(NodeEvent::Disk(state)) => return state == dlc_protocol::types::DiskState::Full,
+            Ok(NodeEvent::Disk(state)) => return state == dlc_types::DiskState::Full,
             Ok(NodeEvent::Removed(_)) => {}
             other => panic!("{other:?}"),
         }

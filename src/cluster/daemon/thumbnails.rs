@@ -6,9 +6,10 @@ use std::time::Duration;
 use crossbeam_channel::bounded;
 use dlc_datasets::Lookup;
 use dlc_image::isolated;
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::results::{RowImage, SharedLocation};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::results::SharedLocation;
 use dlc_storage::{FileError, Shares, SourceError, WebError};
+use dlc_types::row::RowImage;
 
 /// How long a request waits for its image. A read that times out continues in the background, so
 /// that a later request finds the image's archive, if any, already indexed.

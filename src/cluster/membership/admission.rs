@@ -6,10 +6,10 @@
 
 use std::net::SocketAddr;
 
-use dlc_protocol::membership::{
+use dlc_messages::membership::{
     JoinRefusal, JoinRequest, MembershipReply, MembershipRequest, Update, WaitReason,
 };
-use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, Time, WallTime};
+use dlc_types::{Incarnation, Member, MemberState, NodeId, Time, WallTime};
 
 use crate::members::is_live;
 use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Phase, config};

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::membership::{MembershipRequest, Message, ViewDigest};
-use dlc_protocol::types::{Member, MemberState, NodeId, SUCCESSORS, Time};
+use dlc_messages::membership::{MembershipRequest, Message, ViewDigest};
+use dlc_types::{Member, MemberState, NodeId, SUCCESSORS, Time};
 
 use crate::{DIVERGENT_VIEWS_MAX, ExchangePurpose, Membership, config};
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::SUCCESSORS;
+use dlc_types::SUCCESSORS;
 
 use crate::introducer::BOOTSTRAP_TIMEOUT;
 

@@ -5,10 +5,10 @@
 
 use std::net::SocketAddr;
 
-use dlc_protocol::membership::{
+use dlc_messages::membership::{
     Datagram, MemberDatagram, Message, RecipientTag, SenderTag, Update, ViewDigest,
 };
-use dlc_protocol::types::{Member, MemberState, NodeId, Time};
+use dlc_types::{Member, MemberState, NodeId, Time};
 
 use crate::detector::Requester;
 use crate::{Membership, Output, Phase};

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::types::{NodeId, Rng, ServerId, Time};
+use dlc_types::{NodeId, Rng, ServerId, Time};
 
 use crate::config;
 use crate::events::ProbeFailure;

@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::client::EventTopic;
-use dlc_protocol::types::{Incarnation, NodeId, WallTime};
+use dlc_messages::client::EventTopic;
+use dlc_types::{Incarnation, NodeId, WallTime};
 
 /// Why a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

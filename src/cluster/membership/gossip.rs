@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::datagram_size;
-use dlc_protocol::membership::{DATAGRAM_PAYLOAD_MAX, MemberDatagram, Update};
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::datagram_size;
+use dlc_messages::membership::{DATAGRAM_PAYLOAD_MAX, MemberDatagram, Update};
+use dlc_types::{NodeId, Time};
 
 use crate::config::PIGGYBACK_MAX;
 

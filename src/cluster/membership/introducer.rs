@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::membership::{
+use dlc_messages::membership::{
     Datagram, JoinRequest, MemberDatagram, MembershipReply, MembershipRequest, Message,
     RecipientTag, ViewDigest, WaitReason,
 };
-use dlc_protocol::types::{Rng, ServerId, Time};
+use dlc_types::{Rng, ServerId, Time};
 
 /// Grace period after startup for existing members to announce themselves.
 const STARTUP_WAIT: Duration = Duration::from_secs(3);

@@ -14,11 +14,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use dlc_protocol::membership::{
+use dlc_messages::membership::{
     JoinRefusal, JoinRequest, JoinStatus, MembershipReply, MembershipRequest, Message, Update,
     WaitReason,
 };
-use dlc_protocol::types::{ClusterId, Incarnation, MemberState, Time};
+use dlc_types::{ClusterId, Incarnation, MemberState, Time};
 
 use crate::events::EventKind;
 use crate::{ExchangeError, ExchangePurpose, INCARNATION_MAX, Membership, Output, Phase, config};

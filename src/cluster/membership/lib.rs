@@ -64,8 +64,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use dlc_protocol::membership::{Datagram, JoinRefusal, MembershipReply, MembershipRequest};
-use dlc_protocol::types::{
+use dlc_messages::membership::{Datagram, JoinRefusal, MembershipReply, MembershipRequest};
+use dlc_types::{
     ClusterId, Health, Identity, Incarnation, Member, MemberState, NodeId, Rng, ServerId, Time,
     View, WallTime,
 };

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::membership::{SenderTag, Update, ViewDigest};
-use dlc_protocol::types::{
+use dlc_messages::membership::{SenderTag, Update, ViewDigest};
+use dlc_types::{
     Incarnation, Member, MemberState, NodeId, StorageId, Time, View, WallTime, ring_position,
 };
 

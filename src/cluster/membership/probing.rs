@@ -5,8 +5,8 @@
 
 use std::net::SocketAddr;
 
-use dlc_protocol::membership::{MembershipReply, MembershipRequest, Message};
-use dlc_protocol::types::{MemberState, NodeId, ServerId, Time};
+use dlc_messages::membership::{MembershipReply, MembershipRequest, Message};
+use dlc_types::{MemberState, NodeId, ServerId, Time};
 
 use crate::detector::Action;
 use crate::{ExchangeError, ExchangePurpose, Membership, config};

@@ -9,10 +9,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::membership::{Message, Update};
-use dlc_protocol::types::{Incarnation, Member, MemberState, NodeId, SUCCESSORS, ServerId, Time};
+use dlc_messages::membership::{Message, Update};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Incarnation, Member, MemberState, NodeId, SUCCESSORS, ServerId, Time, failpoints};
 
 use crate::events::{EventKind, ProbeFailure, RemovalReason};
 use crate::members::{MemberRecord, is_live, precedence};

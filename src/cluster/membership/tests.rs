@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use dlc_protocol::membership::{
+use dlc_messages::membership::{
     DATAGRAM_PAYLOAD_MAX, JoinRequest, MemberDatagram, Message, RecipientTag, SenderTag, Update,
     WaitReason,
 };
-use dlc_protocol::types::{DiskState, StorageId, ring_position};
-use dlc_protocol::{datagram_size, encode_datagram};
+use dlc_messages::{datagram_size, encode_datagram};
+use dlc_types::{DiskState, StorageId, ring_position};
 
 use super::detector::{Action, Detector};
 use super::events::ProbeFailure;

@@ -5,15 +5,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::model::{FileRef, Model, ModelFiles};
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, SdfsMessage};
-use dlc_protocol::types::{FileName, RequestId, ServerId, Time, View, WallTime};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::log::{Change, LogCommand};
+use dlc_messages::model::{Model, ModelFiles};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::sdfs::{LocatedVersion, SdfsMessage};
 use dlc_raft::Raft;
 use dlc_sdfs::catalog::VersionRecord;
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::model::FileRef;
+use dlc_types::{FileName, LocatedBlob, RequestId, ServerId, Time, View, WallTime};
 
 use crate::io::{Output, RequestToken};
 use crate::state::ReplicatedState;

@@ -29,17 +29,18 @@ mod worker_parts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::{JobCommand, SchedulerMessage, WorkerReport};
-use dlc_protocol::sdfs::{CatalogCommand, LocatedVersion, SdfsMessage, UploadedFile};
-use dlc_protocol::types::{BlobId, Index, Member, NodeId, RequestId, ServerId, Term, Time};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::scheduler::{JobCommand, SchedulerMessage, WorkerReport};
+use dlc_messages::sdfs::{CatalogCommand, LocatedVersion, SdfsMessage};
 use dlc_raft::{Entry, Payload, Role};
 use dlc_scheduler::{Scheduler, SchedulerOutput};
 use dlc_sdfs::pending_uploads::PendingUploads;
 use dlc_sdfs::planner::{NewFiles, Planner, PullCommands};
 use dlc_sdfs::{Candidates, Ring};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{
+    BlobId, Index, Member, NodeId, RequestId, ServerId, Term, Time, UploadedFile, failpoints,
+};
 
 use self::commands::PendingRequests;
 use self::expiry::Deadlines;

@@ -5,11 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::client::{Refusal, Reply, Request};
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::types::{DiskState, NodeId, Time};
+use dlc_messages::client::{Refusal, Reply, Request};
+use dlc_messages::peer::PeerMessage;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{DiskState, NodeId, Time, failpoints};
 
 use crate::Node;
 use crate::io::RequestToken;
@@ -182,8 +181,8 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::client::ReadRequest;
-    use dlc_protocol::types::FileName;
+    use dlc_messages::client::ReadRequest;
+    use dlc_types::FileName;
 
     use super::*;
 

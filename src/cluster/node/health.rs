@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{LOST_REPLICAS_MAX, LostReplicas, StoredVersion};
-use dlc_protocol::types::{BlobId, DiskState, Health, ServerId, Time};
+use dlc_messages::client::{LOST_REPLICAS_MAX, LostReplicas, StoredVersion};
+use dlc_types::{BlobId, DiskState, Health, ServerId, Time};
 
 use crate::Node;
 use crate::held_rows::Drain;

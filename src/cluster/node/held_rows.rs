@@ -1,14 +1,14 @@
-//! This node's side of [held rows](dlc_protocol::scheduler::held): it writes them as parts on the
+//! This node's side of [held rows](dlc_messages::scheduler::held): it writes them as parts on the
 //! coordinator's orders, and shows them to clients. Before the node stops or leaves, it drains.
 
 use std::time::Duration;
 
-use dlc_protocol::client::Reply;
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::SchedulerMessage;
-use dlc_protocol::scheduler::held::{PartOrder, PartReport};
-use dlc_protocol::types::{JobId, ServerId, Time};
+use dlc_messages::client::Reply;
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::scheduler::SchedulerMessage;
+use dlc_messages::scheduler::held::{PartOrder, PartReport};
 use dlc_scheduler::worker::row_store::OrderAction;
+use dlc_types::{JobId, ServerId, Time};
 
 use crate::Node;
 use crate::io::Output;

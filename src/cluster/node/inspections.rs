@@ -4,12 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::parts::{
-    Inspection, InspectionReply, InspectionRequest, Landmark, MarkerId, PlacedMarker, Sight,
-};
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::SchedulerMessage;
-use dlc_protocol::types::{JobId, ServerId, Time};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::scheduler::SchedulerMessage;
+use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_types::parts::{Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, Sight};
+use dlc_types::{JobId, ServerId, Time};
 
 use crate::context::Context;
 use crate::io::Output;

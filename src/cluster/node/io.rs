@@ -7,28 +7,32 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::client::{Reply, Request};
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::membership::{JoinRefusal, JoinStatus};
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::model::{ModelFiles, ModelKey};
-use dlc_protocol::parts::{Inspection, InspectionRequest, PlacedMarker};
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
-use dlc_protocol::scheduler::held::{PartFormat, PartOrder, PartReport};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::task::{Listed, Task, TaskResult};
-use dlc_protocol::scheduler::{DeviceName, LoadFailure};
-use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
-use dlc_protocol::source::listing::{Access, ListRequest, ListedFile, Source};
-use dlc_protocol::types::{
-    BlobId, ClusterId, DiskState, Health, JobId, Member, NodeId, ServerId, Term, View, WallTime,
-};
+use dlc_messages::client::{Reply, Request};
+use dlc_messages::membership::{JoinRefusal, JoinStatus};
+use dlc_messages::model::ModelFiles;
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::results::ResultSummary;
+use dlc_messages::scheduler::DeviceName;
+use dlc_messages::scheduler::held::{PartOrder, PartReport};
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::task::{Listed, Task, TaskResult};
+use dlc_messages::sdfs::Placement;
 use dlc_raft::{LogWrite, PersistentState};
 use dlc_scheduler::leader::{JobFile, JobFileContent};
 use dlc_tables::part::encode_part;
 use dlc_tables::{Cause, Encoder, WriterOrders, WriterReport};
+use dlc_types::downloads::{DownloadOrder, DownloadReport};
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::failure::LoadFailure;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::model::ModelKey;
+use dlc_types::parts::{Inspection, InspectionRequest, PartFormat, PlacedMarker};
+use dlc_types::row::Row;
+use dlc_types::source::listing::{Access, ListedFile, Source};
+use dlc_types::{
+    BlobId, ClusterId, DiskState, Health, InputSet, JobId, LocatedBlob, Member, NodeId, ServerId,
+    Term, UploadedFile, View, WallTime,
+};
 
 /// Matches a client request to its [`Output::Reply`]. The driver chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

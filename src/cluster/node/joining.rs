@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::membership::{JoinRefusal, JoinStatus};
-use dlc_protocol::types::{ClusterId, Index, Member, NodeId, Time};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::membership::{JoinRefusal, JoinStatus};
 use dlc_raft::Role;
+use dlc_types::{ClusterId, Index, Member, NodeId, Time};
 
 use crate::Node;
 use crate::context::WaitingClient;

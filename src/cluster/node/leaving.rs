@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::Reply;
-use dlc_protocol::types::{DiskState, REPLICAS, Time};
+use dlc_messages::client::Reply;
+use dlc_types::{DiskState, REPLICAS, Time};
 
 use crate::Node;
 use crate::held_rows::Drain;

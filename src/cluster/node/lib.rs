@@ -54,21 +54,20 @@ mod writers;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use dlc_protocol::client::Reply;
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::{ForwardId, PeerMessage};
-use dlc_protocol::scheduler::SchedulerMessage;
-use dlc_protocol::scheduler::task::{Listed, Task};
-use dlc_protocol::sdfs::LocatedVersion;
-use dlc_protocol::source::listing::ListRequest;
-use dlc_protocol::types::{
-    BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View,
-};
+use dlc_messages::client::Reply;
+use dlc_messages::peer::{ForwardId, PeerMessage};
+use dlc_messages::scheduler::SchedulerMessage;
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::task::{Listed, Task};
+use dlc_messages::sdfs::LocatedVersion;
 use dlc_raft::{CORRUPT_LOG_ADVICE, Payload, Raft};
 use dlc_scheduler::worker::{Worker, WorkerOutput};
 use dlc_sdfs::local_replicas::LocalReplicas;
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{
+    BlobId, DiskState, Member, SLOW_LINK_WARNING, ServerId, Term, Time, View, failpoints,
+};
 
 use self::context::Context;
 use self::gateway::Gateway;
@@ -150,7 +149,7 @@ impl Node {
     /// # Panics
     /// If the recovered snapshot cannot be decoded.
     pub fn new(start: StartupState, now: Time) -> Node {
-        let mut seeds = dlc_protocol::types::Rng::new(start.seed);
+        let mut seeds = dlc_types::Rng::new(start.seed);
         let config = dlc_raft::Config {
             retained_bytes: start.snapshot_bytes / 4,
             ..dlc_raft::Config::default()

@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::model::publication::PublicationCommand;
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{FileName, FileRole, RequestId};
+use dlc_messages::client::Refusal;
+use dlc_messages::model::publication::PublicationCommand;
+use dlc_messages::sdfs::CatalogCommand;
 use dlc_scheduler::state::Jobs;
 use dlc_sdfs::catalog::Catalog;
+use dlc_types::{FileName, FileRole, RequestId};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of model uploads in progress. Further ones are refused.

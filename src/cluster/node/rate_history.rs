@@ -6,10 +6,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use dlc_protocol::client::JobStatus;
-use dlc_protocol::metrics::rate_chart::{Mark, MarkKind, RateChart, RateSample};
-use dlc_protocol::types::{JobId, NodeId, Time, View};
+use dlc_messages::client::JobStatus;
+use dlc_messages::metrics::rate_chart::{Mark, MarkKind, RateChart, RateSample};
 use dlc_scheduler::state::Jobs;
+use dlc_types::{JobId, NodeId, Time, View};
 
 const WINDOW: Duration = Duration::from_secs(300);
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);

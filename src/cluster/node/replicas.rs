@@ -8,9 +8,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::sdfs::{LocatedBlob, SdfsMessage};
-use dlc_protocol::types::{BlobId, ServerId};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::sdfs::SdfsMessage;
+use dlc_types::{BlobId, LocatedBlob, ServerId};
 
 use crate::Node;
 use crate::io::Output;

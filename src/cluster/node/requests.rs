@@ -1,14 +1,14 @@
 //! The entry point for client requests. Serves those that need only this node, and passes the rest
 //! to the gateway, which forwards them to the coordinator.
 
-use dlc_protocol::client::{
+use dlc_messages::client::{
     BLOB_SHARDS, LogState, MemberInfo, NodeRequest, Refusal, Reply, Request, Role, ShardReplicas,
     StoredVersion,
 };
-use dlc_protocol::log::Change;
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::Member;
+use dlc_messages::log::Change;
+use dlc_messages::sdfs::CatalogCommand;
 use dlc_raft::Role as LogRole;
+use dlc_types::Member;
 
 use crate::Node;
 use crate::io::RequestToken;

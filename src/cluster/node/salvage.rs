@@ -5,10 +5,10 @@
 //! sides meet, the nodes of one side discard their log. They then report the files that the
 //! surviving catalog has never contained, and the coordinator adopts them as the newest versions.
 
-use dlc_protocol::client::PUT_FILES_MAX;
-use dlc_protocol::sdfs::SdfsMessage;
-use dlc_protocol::types::FileRole;
+use dlc_messages::client::PUT_FILES_MAX;
+use dlc_messages::sdfs::SdfsMessage;
 use dlc_sdfs::catalog::Catalog;
+use dlc_types::FileRole;
 
 use crate::Node;
 

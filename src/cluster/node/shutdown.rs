@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::Reply;
+use dlc_messages::client::Reply;
 
 use crate::Node;
 use crate::context::WaitingClient;

@@ -7,29 +7,30 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::encoding::stored::{FormatError, Stored, StoredFormat};
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::model::{FileRef, Model, ModelKey};
-use dlc_protocol::parts::WriterEvent;
-use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::datasets::DatasetCommand;
-use dlc_protocol::source::selection::{Selection, has_shards, split_root};
-use dlc_protocol::types::{
-    BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, Version, WallTime,
-};
+use dlc_messages::client::{JobStatus, Refusal};
+use dlc_messages::datasets::DatasetCommand;
+use dlc_messages::log::{Change, LogCommand};
+use dlc_messages::model::Model;
+use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
+use dlc_messages::scheduler::writer::WriterEvent;
+use dlc_messages::scheduler::{JobCommand, JobControl};
+use dlc_messages::sdfs::CatalogCommand;
 use dlc_raft::{Entry, Payload};
 use dlc_scheduler::state::{
     Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX, UNFINISHED_MAX,
 };
 use dlc_sdfs::Datasets;
 use dlc_sdfs::catalog::Catalog;
+use dlc_types::encoding::stored::{FormatError, Stored, StoredFormat};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::job::{JobSpec, SourceSpec};
+use dlc_types::model::{FileRef, ModelKey};
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::selection::{Selection, has_shards, split_root};
+use dlc_types::{
+    BlobId, FileName, FileRole, Index, JobId, ModelName, RequestId, Term, UploadedFile, Version,
+    WallTime, failpoints,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::model_files::{self, Publications};
@@ -543,9 +544,9 @@ impl ReplicatedState {
 mod tests {
     use std::time::Duration;
 
-    use dlc_protocol::job::IdempotencyKey;
-    use dlc_protocol::model::ModelOrigin;
-    use dlc_protocol::types::Digest;
+    use dlc_types::Digest;
+    use dlc_types::job::IdempotencyKey;
+    use dlc_types::model::ModelOrigin;
     use test_fixtures::{blob, model_name, name, put};
 
     use super::*;

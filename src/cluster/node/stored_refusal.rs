@@ -1,7 +1,7 @@
 //! Stores a [`Refusal`] in a snapshot as JSON, which names its variant. Refusals change with most
 //! features, and that must not change the snapshot's format. For `#[serde(with)]`.
 
-use dlc_protocol::client::Refusal;
+use dlc_messages::client::Refusal;
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serializer};
 
@@ -19,8 +19,7 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Refusal,
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::types::JobId;
-    use dlc_protocol::{decode, encode};
+    use dlc_types::{JobId, decode, encode};
     use serde::Serialize;
 
     use super::*;

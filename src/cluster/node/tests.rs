@@ -6,14 +6,16 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use dlc_protocol::FRAME_MAX;
-use dlc_protocol::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, WallTime};
+use dlc_messages::FRAME_MAX;
+use dlc_messages::client::{NodeRequest, PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
+use dlc_messages::log::{Change, LogCommand};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::sdfs::CatalogCommand;
 use dlc_raft::{Entry, Message, MessageBody, Payload, PersistentState};
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::{
+    BlobId, ClusterId, Index, MemberState, RequestId, Term, Time, UploadedFile, WallTime,
+};
 use test_fixtures::{blob, member, name, server, upload, view};
 
 use super::Node;
@@ -296,7 +298,7 @@ fn a_change_that_would_not_decode_never_enters_the_log() {
     impossible.blob.bytes = u64::MAX;
     // The request of this upload fits into a frame, but an `Append` with its entry does not.
     let mut oversized = upload("a", blob(7, 0), &[0]);
-    let replica_bytes = dlc_protocol::encode(&server(0)).len();
+    let replica_bytes = dlc_types::encode(&server(0)).len();
     oversized.replicas = vec![server(0); (FRAME_MAX - 128) / replica_bytes];
     let last_index = cluster.log.last_index();
     let reply = cluster.change(CatalogCommand::Adopt(vec![impossible]));

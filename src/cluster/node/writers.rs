@@ -1,19 +1,17 @@
 //! This node's side of writing parts: it turns the replicated state into the orders of its writers,
-//! passes on their status, and answers lookups. See [`dlc_protocol::parts`].
+//! passes on their status, and answers lookups. See [`dlc_types::parts`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::parts::{
-    LookupReply, LookupRequest, SourceColumns, WriterActivity, WriterStatus,
-};
-use dlc_protocol::peer::PeerMessage;
-use dlc_protocol::scheduler::SchedulerMessage;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{JobId, ServerId, Time};
+use dlc_messages::peer::PeerMessage;
+use dlc_messages::scheduler::SchedulerMessage;
+use dlc_messages::scheduler::writer::{LookupReply, LookupRequest};
 use dlc_scheduler::state::{Job, Writing};
 use dlc_tables::{Completion, EarlierRows, Goal, PendingPart, WriterOrders, WriterReport};
+use dlc_types::parts::{SourceColumns, WriterActivity, WriterStatus};
+use dlc_types::{JobId, LocatedBlob, ServerId, Time};
 
 use crate::context::Context;
 use crate::io::Output;

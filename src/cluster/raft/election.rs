@@ -7,9 +7,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::types::{Index, Rng, ServerId, Term, Time};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Index, Rng, ServerId, Term, Time, failpoints};
 
 use crate::config::{
     DISK_STALL_TIMEOUT, ELECTION_STAGGER, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN,

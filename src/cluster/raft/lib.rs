@@ -52,12 +52,11 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-pub use dlc_protocol::raft::{
+pub use dlc_messages::raft::{
     Entry, HardState, Message, MessageBody, Payload, Snapshot, VoteRequest,
 };
-use dlc_protocol::types::{Index, ServerId, Term, Time};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Index, ServerId, Term, Time, failpoints};
 
 pub use self::config::{Config, DISK_STALL_TIMEOUT};
 use self::election::Election;

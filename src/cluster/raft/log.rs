@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use dlc_protocol::raft::{Entry, Payload, Snapshot};
-use dlc_protocol::types::{Index, ServerId, Term};
+use dlc_messages::raft::{Entry, Payload, Snapshot};
+use dlc_types::{Index, ServerId, Term};
 
 use crate::{CORRUPT_LOG_ADVICE, LogWrite};
 

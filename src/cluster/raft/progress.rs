@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::types::{Index, Time};
+use dlc_types::{Index, Time};
 
 use crate::{MessageBody, Snapshot};
 

@@ -1,6 +1,6 @@
 //! Quorum arithmetic. The callers choose which servers are counted.
 
-use dlc_protocol::types::REPLICAS;
+use dlc_types::REPLICAS;
 
 pub(super) fn majority(count: usize) -> usize {
     count / 2 + 1

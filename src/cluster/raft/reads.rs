@@ -5,9 +5,8 @@
 
 use std::collections::VecDeque;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::types::Index;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Index, failpoints};
 
 use crate::quorum::{majority, quorum_value};
 use crate::{Output, Raft, ReadId, Role};

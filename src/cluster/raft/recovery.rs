@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::types::{Index, ServerId, Term, Time};
+use dlc_types::{Index, ServerId, Term, Time};
 
 use crate::snapshots::PendingInstall;
 use crate::{Entry, Raft, Role, Snapshot};

@@ -13,9 +13,8 @@
 //! their entries only with the heartbeats. The leader's work for a hundred observers then does not
 //! grow with the number of entries.
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::types::{Index, ServerId, Term, Time};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Index, ServerId, Term, Time, failpoints};
 
 use crate::config::{DISK_STALL_TIMEOUT, HEARTBEAT_INTERVAL, OBSERVER_HEARTBEAT_INTERVAL};
 use crate::progress::Progress;

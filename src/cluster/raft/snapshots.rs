@@ -10,9 +10,8 @@
 
 use std::sync::Arc;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::types::{Index, ServerId, Term, Time};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Index, ServerId, Term, Time, failpoints};
 
 use crate::progress::{Progress, SnapshotTransfer};
 use crate::{MessageBody, Output, Raft, Role, Snapshot};

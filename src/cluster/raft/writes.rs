@@ -7,9 +7,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::types::{Index, ServerId, Term, Time};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Index, ServerId, Term, Time, failpoints};
 
 use crate::config::DISK_STALL_TIMEOUT;
 use crate::{HardState, LogWrite, Output, Raft, Role};

@@ -52,8 +52,8 @@ mod status;
 mod suspects;
 mod task;
 
-use dlc_protocol::scheduler::FinishedTask;
-use dlc_protocol::types::{Term, Time};
+use dlc_messages::scheduler::FinishedTask;
+use dlc_types::{Term, Time};
 
 use self::active_jobs::ActiveJobs;
 use self::agenda::Agenda;

@@ -1,7 +1,7 @@
 //! The batch inference scheduler: decides which node computes which inputs of which job.
 //!
-//! The log records a job's inputs in [splits](dlc_protocol::scheduler::splits). The leader
-//! [leases](dlc_protocol::scheduler::leases) them to the nodes, which read ahead by themselves. A task tells a
+//! The log records a job's inputs in [splits](dlc_messages::scheduler::splits). The leader
+//! [leases](dlc_messages::scheduler::leases) them to the nodes, which read ahead by themselves. A task tells a
 //! node to compute the next inputs of its lease. So a lease is the unit of ownership, and a task is
 //! the unit of fairness. The glossary in `src/README.md` defines these terms.
 //!

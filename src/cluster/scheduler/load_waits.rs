@@ -16,9 +16,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::DeviceName;
-use dlc_protocol::types::Time;
+use dlc_messages::scheduler::DeviceName;
+use dlc_types::Time;
+use dlc_types::model::ModelKey;
 
 /// The longest load wait. With the delay of a report, other jobs are held up for less than 10 s.
 pub(crate) const LOAD_WAIT_MAX: Duration = Duration::from_secs(9);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 /// Says when a request must be sent, or sent again. A new value is due at once.
 #[derive(Clone, Copy, Debug)]

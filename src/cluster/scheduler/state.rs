@@ -7,7 +7,7 @@
 //!
 //! A job over SDFS files uses 88 bytes per input, shared by all jobs over the same files. Otherwise
 //! a job's memory does not grow with its inputs: it has only
-//! [splits](dlc_protocol::scheduler::splits), and the logged rows that are not sealed yet.
+//! [splits](dlc_messages::scheduler::splits), and the logged rows that are not sealed yet.
 
 mod estimate;
 mod held_rows;
@@ -27,16 +27,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStatus, Refusal};
-use dlc_protocol::job::{IdempotencyKey, JobSpec};
-use dlc_protocol::model::Model;
-use dlc_protocol::parts::WriterEvent;
-use dlc_protocol::results::LoggedPart;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::splits::LoggedSplit;
-use dlc_protocol::scheduler::{FinishedTask, JobControl};
-use dlc_protocol::source::address::is_below;
-use dlc_protocol::types::{BlobId, JobId, ModelName, NodeId, WallTime};
+use dlc_messages::client::{JobStatus, Refusal};
+use dlc_messages::model::Model;
+use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::splits::LoggedSplit;
+use dlc_messages::scheduler::writer::WriterEvent;
+use dlc_messages::scheduler::{FinishedTask, JobControl};
+use dlc_types::job::{IdempotencyKey, JobSpec};
+use dlc_types::source::address::is_below;
+use dlc_types::{BlobId, InputSet, JobId, ModelName, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
 
 pub use self::held_rows::HeldRows;

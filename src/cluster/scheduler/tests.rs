@@ -12,10 +12,10 @@ mod runner;
 mod transcript;
 mod worker;
 
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::{SchedulerMessage, WorkerReport};
-use dlc_protocol::types::{JobId, NodeId, Time, WallTime};
+use dlc_messages::scheduler::{SchedulerMessage, WorkerReport};
+use dlc_types::job::JobSpec;
+use dlc_types::outcome::Outcome;
+use dlc_types::{JobId, NodeId, Time, WallTime};
 use test_fixtures::{inputs, model, row};
 
 use crate::leader::{JobFile, JobFileContent, PartRequest};

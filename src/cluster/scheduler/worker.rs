@@ -36,19 +36,18 @@ mod task_report;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::parts::WriterStatus;
-use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::LeaseUpdate;
-use dlc_protocol::scheduler::splits::ReadOrder;
-use dlc_protocol::scheduler::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
-use dlc_protocol::scheduler::{
+use dlc_messages::scheduler::leases::LeaseUpdate;
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::splits::ReadOrder;
+use dlc_messages::scheduler::task::{Listed, Prefetch, Task, TaskInput, TaskResult};
+use dlc_messages::scheduler::{
     Assignment, Canary, SchedulerMessage, TaskReport, UpcomingJob, WorkerReport, WorkerStatus,
 };
-use dlc_protocol::source::listing::ListRequest;
-use dlc_protocol::types::{Incarnation, JobId, NodeId, Term, Time};
+use dlc_types::downloads::{DownloadOrder, DownloadReport};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::model::ModelKey;
+use dlc_types::parts::WriterStatus;
+use dlc_types::{Incarnation, InputSet, JobId, NodeId, Term, Time, failpoints};
 
 use crate::state::Jobs;
 use crate::worker::calls::OpenCalls;

@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::results::stored_parts_prefix;
-use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange, UploadedFile};
-use dlc_protocol::source::patterns::{Pattern, PatternError, compare_natural};
-use dlc_protocol::types::{Blob, BlobId, FileName, FileRole, JobId, ServerId, Version};
+use dlc_messages::results::stored_parts_prefix;
+use dlc_messages::sdfs::{CatalogCommand, ReplicaChange};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::source::patterns::{Pattern, PatternError, compare_natural};
+use dlc_types::{
+    Blob, BlobId, FileName, FileRole, JobId, ServerId, UploadedFile, Version, failpoints,
+};
 use serde::{Deserialize, Serialize};
 
 /// Length of the history behind [`Catalog::changed_since`]. A reader that lags further must scan

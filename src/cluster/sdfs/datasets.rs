@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, LazyLock};
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::outcome::TEXT_MAX;
-use dlc_protocol::source::datasets::{
+use dlc_messages::client::Refusal;
+use dlc_messages::datasets::{
     DATASET_FILES_MAX, DATASETS_MAX, DatasetEntry, DatasetInfo, DatasetRefusal, DatasetUpload,
     Original,
 };
-use dlc_protocol::source::omissions::Skipped;
-use dlc_protocol::types::{BlobId, FileName, FileRole, RequestId};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::outcome::TEXT_MAX;
+use dlc_types::source::omissions::Skipped;
+use dlc_types::{BlobId, FileName, FileRole, RequestId, failpoints};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
@@ -94,7 +94,7 @@ impl Draft {
 }
 
 /// All uploaded datasets. The methods that take the [`Catalog`] apply the
-/// [`DatasetCommand`](dlc_protocol::source::datasets::DatasetCommand) of the same name.
+/// [`DatasetCommand`](dlc_messages::datasets::DatasetCommand) of the same name.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Datasets {
     complete: BTreeMap<FileName, Dataset>,

@@ -13,10 +13,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{BlobId, ServerId};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{BlobId, LocatedBlob, ServerId, failpoints};
 
 use crate::catalog::Catalog;
 

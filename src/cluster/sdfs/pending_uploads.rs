@@ -13,11 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::client::{PUT_FILES_MAX, Refusal};
-use dlc_protocol::peer::ForwardId;
-use dlc_protocol::sdfs::{Placement, UploadedFile};
-use dlc_protocol::types::{
-    BlobId, FileName, Member, REPLICAS, ServerId, Term, Time, View, WallTime,
+use dlc_messages::client::{PUT_FILES_MAX, Refusal};
+use dlc_messages::peer::ForwardId;
+use dlc_messages::sdfs::Placement;
+use dlc_types::{
+    BlobId, FileName, Member, REPLICAS, ServerId, Term, Time, UploadedFile, View, WallTime,
 };
 
 use crate::placement::{Candidates, Preference, Ring};

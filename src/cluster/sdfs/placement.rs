@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use dlc_protocol::types::{DiskState, Member, MemberState, ServerId, View, ring_position};
+use dlc_types::{DiskState, Member, MemberState, ServerId, View, ring_position};
 
 /// The members that are candidates for new replicas.
 pub struct Candidates<'a> {

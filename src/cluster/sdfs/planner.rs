@@ -16,12 +16,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::sdfs::{LocatedBlob, ReplicaChange, UploadedFile};
-use dlc_protocol::types::{
-    Blob, BlobId, DiskState, Health, Member, REPLICAS, ServerId, SlidingWindowRate, Time, View,
+use dlc_messages::client::Refusal;
+use dlc_messages::sdfs::ReplicaChange;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{
+    Blob, BlobId, DiskState, Health, LocatedBlob, Member, REPLICAS, ServerId, SlidingWindowRate,
+    Time, UploadedFile, View, failpoints,
 };
 
 use crate::catalog::{Catalog, VersionRecord};

@@ -11,7 +11,7 @@ mod upload;
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::types::{Member, ServerId, View};
+use dlc_types::{Member, ServerId, View};
 
 use super::{Candidates, Preference, Ring};
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::types::{BlobId, ServerId, Time};
+use dlc_types::{BlobId, ServerId, Time};
 
 /// The state of one blob on one server, as far as the leader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,10 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::client::{PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::peer::TargetAck;
-use dlc_protocol::sdfs::{CatalogCommand, Placement, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Member, RequestId, ServerId, Time};
+use dlc_messages::client::{PUT_FILES_MAX, Refusal, Reply, Request, UploadRequest};
+use dlc_messages::peer::TargetAck;
+use dlc_messages::sdfs::{CatalogCommand, Placement};
+use dlc_types::{Blob, BlobId, Digest, FileName, Member, RequestId, ServerId, Time, UploadedFile};
 
 /// Maximum number of attempts per upload, each with its own request id. An upload restarts when the
 /// coordinator changes, or when no target stored one of the files.

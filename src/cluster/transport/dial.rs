@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::peer::{Hello, Purpose};
-use dlc_protocol::{PROTOCOL_VERSION, WireError, read_message, send_message};
+use dlc_messages::peer::{Hello, Purpose};
+use dlc_messages::{PROTOCOL_VERSION, WireError, read_message, send_message};
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, TcpKeepalive, Type};
 

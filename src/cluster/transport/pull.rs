@@ -1,4 +1,4 @@
-//! Downloads [blobs](dlc_protocol::types::Blob) from their replicas, for `get`, `download_data`,
+//! Downloads [blobs](dlc_types::Blob) from their replicas, for `get`, `download_data`,
 //! repairs, models and task inputs.
 //!
 //! Each blob is read from one node. If that node fails or sends corrupt data, the download restarts
@@ -12,10 +12,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::peer::{BlobReply, BlobRequest};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{Member, MemberState, ServerId};
-use dlc_protocol::{Frame, WireError, read_frame, read_message, send_message};
+use dlc_messages::peer::{BlobReply, BlobRequest};
+use dlc_messages::{Frame, WireError, read_frame, read_message, send_message};
+use dlc_types::{LocatedBlob, Member, MemberState, ServerId};
 
 use crate::Dialer;
 use crate::secure::Channel;
@@ -347,9 +346,9 @@ mod tests {
     use std::net::TcpListener;
     use std::path::Path;
 
-    use dlc_protocol::peer::Hello;
-    use dlc_protocol::types::{Blob, Digest};
-    use dlc_protocol::write_chunk;
+    use dlc_messages::peer::Hello;
+    use dlc_messages::write_chunk;
+    use dlc_types::{Blob, Digest};
     use test_fixtures::{blob, content, member, view};
 
     use super::*;

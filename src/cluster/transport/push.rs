@@ -12,10 +12,10 @@ use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::peer::{BlobHeader, BlobReply, BlobRequest, TargetAck};
-use dlc_protocol::types::Digest;
-use dlc_protocol::{CHUNK_MAX, WireError, failpoints, read_message, send_message, write_chunk};
+use dlc_messages::peer::{BlobHeader, BlobReply, BlobRequest, TargetAck};
+use dlc_messages::{CHUNK_MAX, WireError, read_message, send_message, write_chunk};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{Digest, failpoints};
 use socket2::SockRef;
 
 use crate::Dialer;

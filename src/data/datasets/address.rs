@@ -4,8 +4,8 @@
 use std::borrow::Cow;
 use std::path::Path;
 
-use dlc_protocol::source::address::{S3_SCHEME, is_in_bucket, is_url, redact};
-use dlc_protocol::source::scheme::check_scheme;
+use dlc_types::source::address::{S3_SCHEME, is_in_bucket, is_url, redact};
+use dlc_types::source::scheme::check_scheme;
 use percent_encoding::percent_decode_str;
 use rustix::io::Errno;
 

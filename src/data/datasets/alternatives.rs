@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use dlc_protocol::source::selection::{Format, Selection, literal_start};
+use dlc_types::source::selection::{Format, Selection, literal_start};
 
 use crate::source::Source;
 use dlc_storage::braces::Choice;

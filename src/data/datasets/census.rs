@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use dlc_protocol::source::listing::RelativePath;
+use dlc_types::source::listing::RelativePath;
 
 use crate::source::Source;
 use dlc_storage::{Entries, Entry, EntryKind, RootError};

@@ -1,8 +1,8 @@
 //! Errors in the content of a shard. They are defined here and not in the module `shards`, because
 //! the module `error` needs them too.
 
-use dlc_protocol::source::address::redact;
-use dlc_protocol::source::kept::TypeConflict;
+use dlc_types::source::address::redact;
+use dlc_types::source::kept::TypeConflict;
 use parquet::errors::ParquetError;
 use serde::{Deserialize, Serialize};
 

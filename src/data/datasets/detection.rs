@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::Path;
 
-use dlc_protocol::source::listing::{FilePart, ListedFile, Locator, RelativePath};
-use dlc_protocol::source::selection::{Format, Selection, UnsupportedFormat};
+use dlc_types::source::listing::{FilePart, ListedFile, Locator, RelativePath};
+use dlc_types::source::selection::{Format, Selection, UnsupportedFormat};
 
 use crate::error::DatasetError;
 use crate::managed_tables::TableCheck;

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use dlc_protocol::source::listing::RelativePath;
-use dlc_protocol::source::selection::{UnsupportedFormat, glob_like};
 use dlc_storage::RootError;
+use dlc_types::source::listing::RelativePath;
+use dlc_types::source::selection::{UnsupportedFormat, glob_like};
 
 use crate::content::ContentError;
 use crate::table_kind::TableKind;

@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dlc_protocol::parts::{hash, without_signature};
-use dlc_protocol::source::listing::{Cursor, FilePart, ListedFile, Locator};
-use dlc_protocol::source::selection::{Format, Selection};
+use dlc_types::parts::{hash, without_signature};
+use dlc_types::source::listing::{Cursor, FilePart, ListedFile, Locator};
+use dlc_types::source::selection::{Format, Selection};
 
 use crate::labels::{Labels, LabelsError, PathKey, path_key};
 use crate::listing::Listing;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dlc_image::{Format, ImageError};
-use dlc_protocol::source::listing::FilePart;
+use dlc_types::source::listing::FilePart;
 
 use crate::labels::{LABELS_FILE, Labels, LabelsError};
 use crate::shard_files::shard_format;

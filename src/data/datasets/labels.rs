@@ -6,9 +6,9 @@ use std::collections::HashMap;
 use std::io::{Read, Take};
 use std::sync::{Arc, LazyLock};
 
-use dlc_protocol::outcome::TEXT_MAX;
-use dlc_protocol::source::listing::{FilePart, RelativePath};
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::outcome::TEXT_MAX;
+use dlc_types::source::listing::{FilePart, RelativePath};
 
 use dlc_storage::names::has_image_extension;
 use dlc_storage::{FileError, FileReader, SourceError, Store};

@@ -7,13 +7,13 @@
 
 use std::time::{Duration, Instant};
 
-use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
-use dlc_protocol::source::listing::{
+use dlc_types::parts::{Identity, IdentityKind, NamedIdentity};
+use dlc_types::source::listing::{
     Cursor, FilePart, ListedFile, ListedPage, Locator, PAGE_BYTES_MAX, PAGE_INPUTS_MAX,
     PAGE_SHARDS_MAX, RelativePath, Survey,
 };
-use dlc_protocol::source::patterns::compare_natural;
-use dlc_protocol::source::selection::Format;
+use dlc_types::source::patterns::compare_natural;
+use dlc_types::source::selection::Format;
 
 use crate::census::Census;
 use crate::image_files::load_labels;

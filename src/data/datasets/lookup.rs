@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_os::small_lru::SmallLru;
-use dlc_protocol::results::RowImage;
-use dlc_protocol::source::address::is_url;
-use dlc_protocol::source::listing::{Cursor, FilePart, FileStamp, Locator, RelativePath};
-use dlc_protocol::source::selection::{Format, Selection};
+use dlc_types::row::RowImage;
+use dlc_types::source::address::is_url;
+use dlc_types::source::listing::{Cursor, FilePart, FileStamp, Locator, RelativePath};
+use dlc_types::source::selection::{Format, Selection};
 
 use crate::{Decompressors, Source, address, shards};
 use dlc_storage::{FileError, Shares, SourceError};

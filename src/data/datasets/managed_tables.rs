@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::source::listing::RelativePath;
-use dlc_protocol::source::selection::Format;
+use dlc_types::source::listing::RelativePath;
+use dlc_types::source::selection::Format;
 
 use crate::error::DatasetError;
 use crate::source::Source;

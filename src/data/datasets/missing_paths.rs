@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::source::listing::ListedFile;
-use dlc_protocol::source::selection::literal_start;
+use dlc_types::parts::{Identity, IdentityKind};
+use dlc_types::source::listing::ListedFile;
+use dlc_types::source::selection::literal_start;
 
 use crate::alternatives;
 use crate::source::Source;

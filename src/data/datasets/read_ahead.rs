@@ -4,7 +4,7 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use dlc_protocol::source::listing::{Cursor, ListedPage};
+use dlc_types::source::listing::{Cursor, ListedPage};
 
 use crate::listing::Listing;
 use dlc_storage::{IoThreads, Operation, RootError, record_progress};

@@ -9,13 +9,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::results::VanishedWarning;
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::listing::{ByteRange, FilePart, RelativePath};
 use dlc_rows::{ReadError, TableFile, TableFormat, TableReader};
 use dlc_tables::part::{DamagedPart, PART_BYTES_MAX, PartIndex};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::parts::{DestinationFile, VanishedWarning};
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::listing::{ByteRange, FilePart, RelativePath};
 
 use self::files::{OpenError, TableFiles};
 use self::manifest::{Manifest, Options};

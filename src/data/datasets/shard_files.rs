@@ -5,7 +5,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use dlc_protocol::source::selection::{Format, UnsupportedFormat};
+use dlc_types::source::selection::{Format, UnsupportedFormat};
 
 use dlc_storage::names::{has_data_extension, has_image_extension, is_hidden_by_spark};
 use dlc_storage::{Entries, Entry, EntryKind, Glob, Skip};

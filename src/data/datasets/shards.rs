@@ -32,9 +32,9 @@ mod verification;
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::source::listing::{Cursor, FilePart, ListedPage, Locator, ShardFailure, Witness};
-use dlc_protocol::source::selection::{Format, Selection};
-use dlc_protocol::{decode, encode};
+use dlc_types::source::listing::{Cursor, FilePart, ListedPage, Locator, ShardFailure, Witness};
+use dlc_types::source::selection::{Format, Selection};
+use dlc_types::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 pub use self::columns::has_predictions;

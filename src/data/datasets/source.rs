@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::parts::{DestinationFile, SettingsTag};
-use dlc_protocol::source::listing::{FilePart, Locator, RelativePath};
-use dlc_protocol::source::selection::{Format, Selection, literal_start};
+use dlc_types::parts::{DestinationFile, SettingsTag};
+use dlc_types::source::listing::{FilePart, Locator, RelativePath};
+use dlc_types::source::selection::{Format, Selection, literal_start};
 
 use crate::image_files::select_images;
 use crate::shard_files::select_shards;

@@ -5,12 +5,13 @@
 use std::fmt;
 use std::path::Path;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::model::{ModelRecord, RecordKind};
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_rows::{Footer, TableFormat};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::model::{ModelRecord, RecordKind};
+use dlc_types::parts::DestinationFile;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::listing::{FilePart, RelativePath};
 
 use crate::saved_table::files;
 use crate::saved_table::files::{OpenError, TableFiles};
@@ -246,11 +247,11 @@ fn is_repository(text: &str) -> bool {
 mod tests {
     use std::fs;
 
-    use dlc_protocol::model::ModelKey;
-    use dlc_protocol::outcome::Outcome;
-    use dlc_protocol::results::Row;
-    use dlc_protocol::types::Digest;
     use dlc_rows::{Schema, TableLayout, TableWriter};
+    use dlc_types::Digest;
+    use dlc_types::model::ModelKey;
+    use dlc_types::outcome::Outcome;
+    use dlc_types::row::Row;
 
     use super::*;
 

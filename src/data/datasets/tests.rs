@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use dlc_protocol::source::listing::{Access, Cursor, PAGE_INPUTS_MAX};
-use dlc_protocol::source::omissions::Group;
-use dlc_protocol::source::selection::{Selection, split_glob};
 use dlc_storage::{Entry, EntryKind, RootError, Shares, Store};
+use dlc_types::source::listing::{Access, Cursor, PAGE_INPUTS_MAX};
+use dlc_types::source::omissions::Group;
+use dlc_types::source::selection::{Selection, split_glob};
 use tempfile::TempDir;
 
 use super::*;

@@ -9,10 +9,10 @@
 //! A repeated run assumes that equal stamps mean equal contents anyway, so it compares only the
 //! stamps.
 
-use dlc_protocol::source::listing::{
+use dlc_types::Digest;
+use dlc_types::source::listing::{
     Access, FilePart, FileStamp, RelativePath, WITNESSES_MAX, Witness,
 };
-use dlc_protocol::types::Digest;
 
 use crate::source::Source;
 use dlc_storage::{Entry, EntryKind, FIRST_KEYS, FileError, RootError, SourceError, Store};
@@ -50,7 +50,7 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
         paths.push(path);
     }
     let witness = first_witness(source, &files);
-    Ok(Digest::of(&dlc_protocol::encode(&(paths, files, witness))))
+    Ok(Digest::of(&dlc_types::encode(&(paths, files, witness))))
 }
 
 /// Chooses up to [`WITNESSES_MAX`] witnesses, spread evenly over `files`.

@@ -15,7 +15,7 @@
 //! and AVIF files pass [`convert`] first, which always decodes them in a sandbox.
 //!
 //! A change to the decoded pixels of any file needs a new `DECODER_VERSION` in
-//! `protocol/outcome.rs`. Every existing result table then treats its model as changed and refuses
+//! `types/outcome.rs`. Every existing result table then treats its model as changed and refuses
 //! to be continued, so a fix that concerns only files that violate their format is listed in the
 //! changelog instead.
 

@@ -84,7 +84,7 @@ fn assert_flat(file: &[u8], values: &[u8]) {
 
 /// An asymmetric image with fine and coarse detail.
 fn textured(width: u32, height: u32) -> RgbImage {
-    let mut rng = dlc_protocol::types::Rng::new(11);
+    let mut rng = dlc_types::Rng::new(11);
     RgbImage::from_fn(width, height, |x, y| {
         let grain = rng.below(60) as u32;
         let value = |base: u32| ((base + grain) % 256) as u8;

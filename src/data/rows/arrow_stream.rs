@@ -4,7 +4,7 @@
 use arrow_array::{RecordBatch, make_array};
 use arrow_ipc::writer::StreamWriter;
 use arrow_schema::{ArrowError, Schema as ArrowSchema};
-use dlc_protocol::outcome::Outcome;
+use dlc_types::outcome::Outcome;
 
 use crate::arrow::arrays;
 use crate::arrow::fields::Typing;

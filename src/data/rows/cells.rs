@@ -1,7 +1,7 @@
 //! What a table shows in each column of one row, whatever its format.
 
-use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::source::kept::KeptType;
+use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::source::kept::KeptType;
 
 use crate::record::{Record, Value};
 use crate::schema::{Column, ColumnType, Field, Schema};

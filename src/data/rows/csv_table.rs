@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::source::kept::{KeptType, TimeUnit};
+use dlc_types::source::kept::{KeptType, TimeUnit};
 
 use crate::cells::{Cell, Cells};
 use crate::json::JsonValue;

@@ -4,7 +4,7 @@
 //! far more memory than a forged footer has bytes. This reader skips them without allocating. The
 //! footer is the struct `FileMetaData` of `parquet.thrift`, in Thrift's compact protocol.
 
-/// The key of a file's [`ModelRecord`](dlc_protocol::model::ModelRecord) in its metadata.
+/// The key of a file's [`ModelRecord`](dlc_types::model::ModelRecord) in its metadata.
 pub(crate) const MODEL_KEY: &str = "dlc.model";
 /// The maximum depth of nested values. Parquet's own structs are about half as deep.
 const DEPTH_MAX: usize = 16;

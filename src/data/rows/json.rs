@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use dlc_protocol::source::kept::{KeptType, TimeUnit};
+use dlc_types::source::kept::{KeptType, TimeUnit};
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 

@@ -1,8 +1,8 @@
-//! Renders [kept values](dlc_protocol::source::kept) for CSV and JSON Lines. What JSON has no type
+//! Renders [kept values](dlc_types::source::kept) for CSV and JSON Lines. What JSON has no type
 //! for becomes a string.
 
 use base64::Engine as _;
-use dlc_protocol::source::kept::{KeptType, Representation};
+use dlc_types::source::kept::{KeptType, Representation};
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
 use serde_json::Value as Json;

@@ -3,9 +3,9 @@
 //! The decoder of Parquet trusts the sizes in a file, so a node calls this only in a sandbox.
 
 use arrow_array::RecordBatch;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::Row;
-use dlc_protocol::source::kept::{KeptColumn, SLOTS_MAX};
+use dlc_types::outcome::Outcome;
+use dlc_types::row::Row;
+use dlc_types::source::kept::{KeptColumn, SLOTS_MAX};
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::ParquetMetaDataReader;

@@ -2,9 +2,9 @@
 
 use arrow_array::{RecordBatch, make_array};
 use arrow_schema::{Schema as ArrowSchema, SchemaRef};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::source::kept::Slots;
+use dlc_types::model::ModelKey;
+use dlc_types::model::precision::Precision;
+use dlc_types::source::kept::Slots;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{
     ARROW_SCHEMA_META_KEY, ArrowSchemaConverter, ArrowWriter, encode_arrow_schema,
@@ -86,7 +86,7 @@ impl ParquetEncoder {
     pub(crate) fn push(&mut self, schema: &Schema, cells: &Cells) -> Result<(), ParquetError> {
         self.has_uneven_vectors |= !cells.has_vector_lengths(schema);
         let row = Vec::from_iter(schema.fields().map(|field| cells.arrow_value(field)));
-        let bytes = dlc_protocol::encode(&row).len();
+        let bytes = dlc_types::encode(&row).len();
         for (value, slots) in row.iter().zip(&self.slots) {
             self.batch_slots += slots.with_elements(value.element_count());
         }

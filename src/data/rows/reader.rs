@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::Row;
+use dlc_types::outcome::Outcome;
+use dlc_types::row::Row;
 use parquet::errors::ParquetError;
 
 use self::conversion::convert;

@@ -1,7 +1,7 @@
 //! The values of one row, and their encoding as [`RowBytes`].
 
-use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::source::kept::Extent;
+use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::source::kept::Extent;
 use serde::{Deserialize, Serialize};
 
 /// The value of one column in one row.
@@ -176,12 +176,12 @@ impl Record {
     /// Encodes `values` without wrapping them in an [`Outcome`]. Trailing nulls take no space.
     pub fn encode_values(values: &[Value]) -> RowBytes {
         let length = values.iter().rposition(|value| *value != Value::Null).map_or(0, |at| at + 1);
-        RowBytes(dlc_protocol::encode(&&values[..length]).into())
+        RowBytes(dlc_types::encode(&&values[..length]).into())
     }
 
     /// Decodes the result of [`Record::encode_values`]. Returns `None` if the bytes are corrupt.
     pub fn decode_values(values: &RowBytes) -> Option<Record> {
-        dlc_protocol::decode_large(&values.0).ok().map(Record)
+        dlc_types::decode_large(&values.0).ok().map(Record)
     }
 
     /// Decodes the row of `outcome`.

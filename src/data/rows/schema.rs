@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::source::kept::KeptColumn;
+use dlc_types::source::kept::KeptColumn;
 
 use crate::record::{Record, Value};
 

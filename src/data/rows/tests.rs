@@ -1,10 +1,10 @@
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
 
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::results::Row;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::model::ModelKey;
+use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::row::Row;
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::{ListAccessor as _, RowAccessor as _};
 use serde_json::json;

@@ -3,10 +3,10 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::{ModelKey, ModelRecord};
-use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::results::Row;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::{ModelKey, ModelRecord};
+use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::row::Row;
 
 use crate::cells::Cells;
 use crate::csv_table::{self, CsvTable};

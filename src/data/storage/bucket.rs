@@ -12,9 +12,9 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::source::address::S3_SCHEME;
-use dlc_protocol::source::listing::{FilePart, FileStamp, RelativePath};
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::source::address::S3_SCHEME;
+use dlc_types::source::listing::{FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::destination::BucketDestination;
 use crate::error::{FileError, RootError, SourceError};

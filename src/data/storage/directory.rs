@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::source::listing::{FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::confinement::{SharedDirectories, check_privacy};
 pub(crate) use self::destination::{DirectoryDestination, WriteFault};

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_image::ImageError;
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::listing::{Access, RelativePath};
-use dlc_protocol::source::scheme::SchemeError;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::listing::{Access, RelativePath};
+use dlc_types::source::scheme::SchemeError;
 use rustix::io::Errno;
 
 use crate::glob::GlobError;

@@ -15,7 +15,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use dlc_protocol::source::selection::{Format, join_glob, literal_start};
+use dlc_types::source::selection::{Format, join_glob, literal_start};
 use globset::{GlobBuilder, GlobMatcher};
 
 use crate::braces;

@@ -7,11 +7,11 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use dlc_os::progress;
-use dlc_protocol::parts::{
+use dlc_tables::{Site, Storage, StorageError, describe_fault, newest_table_lease};
+use dlc_types::parts::{
     DestinationFile, Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, RunId, Sight,
 };
-use dlc_protocol::source::address::{is_below, is_in_bucket};
-use dlc_tables::{Site, Storage, StorageError, describe_fault, newest_table_lease};
+use dlc_types::source::address::{is_below, is_in_bucket};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 

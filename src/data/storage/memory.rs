@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::source::listing::{ByteRange, FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{ByteRange, FilePart, FileStamp, RelativePath};
 
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-pub use dlc_protocol::source::selection::has_image_extension;
+pub use dlc_types::source::selection::has_image_extension;
 
 /// Returns whether `name` is hidden, or names a thumbnail cache, a trash or a snapshot directory.
 pub fn is_ignored_name(name: &OsStr) -> bool {

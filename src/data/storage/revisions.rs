@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::source::address::{is_in_bucket, is_url};
-use dlc_protocol::source::listing::{FileStamp, ListedFile, ListedPage, Locator};
+use dlc_types::source::address::{is_in_bucket, is_url};
+use dlc_types::source::listing::{FileStamp, ListedFile, ListedPage, Locator};
 
 use crate::error::SourceError;
 use crate::progress::without_stalling;

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
-use dlc_protocol::parts::hash;
-use dlc_protocol::source::address::{
+use dlc_types::parts::hash;
+use dlc_types::source::address::{
     S3_SCHEME, is_below, is_in_bucket, is_url, normalize_root, redact,
 };
-use dlc_protocol::source::listing::{FileStamp, RelativePath};
-use dlc_protocol::source::scheme::check_scheme;
+use dlc_types::source::listing::{FileStamp, RelativePath};
+use dlc_types::source::scheme::check_scheme;
 
 use crate::bucket::Prefix;
 use crate::directory::{Root, SharedDirectories, check_privacy};

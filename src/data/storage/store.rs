@@ -9,9 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use dlc_protocol::parts::IdentityKind;
-use dlc_protocol::source::listing::{FilePart, FileStamp, RelativePath};
-use dlc_protocol::source::omissions::Skipped;
+use dlc_types::parts::IdentityKind;
+use dlc_types::source::listing::{FilePart, FileStamp, RelativePath};
+use dlc_types::source::omissions::Skipped;
 
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use dlc_protocol::source::listing::{FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{FilePart, FileStamp, RelativePath};
 use rustix::fs::{CWD, FileType, Mode};
 use tempfile::TempDir;
 

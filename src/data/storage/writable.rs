@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::source::address::{is_below, is_in_bucket, normalize_root};
-use dlc_protocol::source::listing::ByteRange;
 use dlc_tables::{Storage, StorageError};
+use dlc_types::parts::DestinationFile;
+use dlc_types::source::address::{is_below, is_in_bucket, normalize_root};
+use dlc_types::source::listing::ByteRange;
 
 use crate::bucket::BucketDestination;
 use crate::directory::{DirectoryDestination, SharedDirectories, WriteFault};

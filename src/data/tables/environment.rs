@@ -1,11 +1,11 @@
 //! The I/O interfaces that a writer needs from its driver, which is the daemon or the simulator.
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::{ModelKey, ModelRecord};
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::results::Row;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::source::listing::ByteRange;
+use dlc_types::LocatedBlob;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::{ModelKey, ModelRecord};
+use dlc_types::parts::DestinationFile;
+use dlc_types::row::Row;
+use dlc_types::source::listing::ByteRange;
 
 /// An error from the I/O layer (the daemon or the simulator), which is only ever displayed.
 pub type Cause = Box<dyn std::error::Error + Send + Sync>;

@@ -1,7 +1,7 @@
 //! Why a writer cannot go on.
 
-use dlc_protocol::outcome::TEXT_MAX;
-use dlc_protocol::parts::{PartName, WriterActivity};
+use dlc_types::outcome::TEXT_MAX;
+use dlc_types::parts::{PartName, WriterActivity};
 
 use crate::environment::{Cause, StorageError};
 use crate::orders::WriterOrders;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::outcome::TEXT_MAX;
-use dlc_protocol::parts::{
+use dlc_types::outcome::TEXT_MAX;
+use dlc_types::parts::{
     AccessFault, DestinationFile, InspectionRequest, Landmark, MarkerId, Observation, RunId, Sight,
     TableLeaseStamp,
 };

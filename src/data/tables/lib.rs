@@ -1,7 +1,7 @@
 //! Writes the rows of a job as parts into a destination, and finds the rows that earlier runs have
 //! left there.
 //!
-//! [`dlc_protocol::parts`] describes the roles of the workers, the coordinator and the writer. A
+//! [`dlc_types::parts`] describes the roles of the workers, the coordinator and the writer. A
 //! destination holds everything that a later run needs:
 //!
 //! | file | content | module |

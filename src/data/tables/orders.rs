@@ -1,12 +1,10 @@
 //! The instructions that a node derives from the replicated log for the [writer](crate::Writer) of
 //! a job's table.
 
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::parts::{PartsSpec, SourceColumns};
-use dlc_protocol::results::PartKind;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::source::selection::Format;
-use dlc_protocol::types::JobId;
+use dlc_types::job::JobSpec;
+use dlc_types::parts::{PartKind, PartsSpec, SourceColumns};
+use dlc_types::source::selection::Format;
+use dlc_types::{JobId, LocatedBlob};
 use rangemap::RangeSet;
 
 /// The complete instructions for a job's writer. Each value supersedes the previous value, so it is
@@ -28,7 +26,7 @@ pub struct WriterOrders {
     pub columns: SourceColumns,
     /// The epoch of the run's first table lease. It is `None` until the job has opened the table,
     /// and the Raft log has recorded
-    /// [`Opened::first_epoch`](dlc_protocol::parts::Opened::first_epoch).
+    /// [`Opened::first_epoch`](dlc_types::parts::Opened::first_epoch).
     pub first_epoch: Option<u32>,
     /// The committed parts that are not known to be in the table, oldest first.
     pub pending: Vec<PendingPart>,

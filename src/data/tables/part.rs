@@ -25,15 +25,13 @@ pub(crate) mod index;
 pub(crate) mod part_reader;
 pub(crate) mod stored_index;
 
-use dlc_protocol::encoding::stored::decode_untrusted;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::ModelRecord;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::SourceColumns;
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::held::PartFormat;
-use dlc_protocol::types::Digest;
-use dlc_protocol::{decode, encode};
+use dlc_types::encoding::stored::decode_untrusted;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::ModelRecord;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{PartFormat, SourceColumns};
+use dlc_types::row::Row;
+use dlc_types::{Digest, decode, encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -331,9 +329,9 @@ impl PartIndex {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::parts::Identity;
-    use dlc_protocol::source::kept::{KeptColumn, KeptType};
-    use dlc_protocol::source::listing::{ListedFile, Locator};
+    use dlc_types::parts::Identity;
+    use dlc_types::source::kept::{KeptColumn, KeptType};
+    use dlc_types::source::listing::{ListedFile, Locator};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 pub(crate) mod recipe;
 pub(crate) mod roots;
 
-use dlc_protocol::parts::{PartsSpec, SettingsTag, TableChange, hash};
-use dlc_protocol::source::selection::{Format, join_glob, split_root};
+use dlc_types::parts::{PartsSpec, SettingsTag, TableChange, hash};
+use dlc_types::source::selection::{Format, join_glob, split_root};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -4,11 +4,8 @@
 //! and only the writer renames them. So a worker that is paused at any step can leave only a staged
 //! file, which the next holder of the lease deletes.
 
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::results::PartKind;
-use dlc_protocol::scheduler::held::{PartOrder, StagingArea};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{Blob, Digest};
+use dlc_types::parts::{DestinationFile, PartKind, StagingArea};
+use dlc_types::{Blob, BlobId, Digest, FileName, UploadedFile};
 
 use crate::environment::{Storage, StorageError};
 use crate::part::head_of;
@@ -49,14 +46,14 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Begins to stage the `content` of the part that the coordinator's `order` asks for.
+    /// Begins to stage the `content` of the part to which the coordinator has given this `id` and `name`.
     ///
     /// # Panics
     /// If `content` is not a result of [`encode_part`](crate::part::encode_part).
-    pub fn new(order: &PartOrder, area: StagingArea, content: Vec<u8>) -> Staging {
+    pub fn new(id: BlobId, name: FileName, area: StagingArea, content: Vec<u8>) -> Staging {
         let head = head_of(&content).expect("the content is a part");
         let bytes = content.len() as u64;
-        let blob = Blob { id: order.id, name: order.name.clone(), bytes, digest: Digest::of(head) };
+        let blob = Blob { id, name, bytes, digest: Digest::of(head) };
         Staging { area, blob, head_bytes: head.len() as u64, content, next: Step::CheckBefore }
     }
 

@@ -9,8 +9,8 @@ pub(crate) mod table_lease;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use dlc_protocol::parts::{PartFile, PartName, PartsSummary, RunSummary, SourceColumns};
-use dlc_protocol::source::kept;
+use dlc_types::parts::{PartFile, PartName, PartsSummary, RunSummary, SourceColumns};
+use dlc_types::source::kept;
 use rangemap::RangeSet;
 
 use crate::part::index::{Lengths, PartIndex, Span};

@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::parts::{WriterActivity, WriterStatus};
-use dlc_protocol::types::{JobId, Time};
+use dlc_types::parts::{WriterActivity, WriterStatus};
+use dlc_types::{JobId, Time};
 
 use self::admission::{Admission, Decision};
 use self::session::{Progress, Session};

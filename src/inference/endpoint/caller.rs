@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_types::InputSet;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::failure::LoadFailure;
+use dlc_types::model::ModelKey;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::image::Image;

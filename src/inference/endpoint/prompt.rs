@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dlc_model::manifest::{Architecture, Manifest};
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::source::kept::KeptType;
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_types::model::OutputKind;
+use dlc_types::source::kept::KeptType;
+use dlc_types::{Digest, ModelName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::scheduler::calls::CallReport;
-use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_types::InputSet;
+use dlc_types::calls::CallReport;
+use dlc_types::failure::LoadFailure;
+use dlc_types::model::ModelKey;
+use dlc_types::outcome::Outcome;
 
 use self::job_calls::JobCalls;
 use self::window::Window;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::scheduler::calls::Usage;
 use dlc_rows::Value;
+use dlc_types::calls::Usage;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde_json::Value as Json;
 
 use crate::prompt::Request;

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_model::postprocess::answer::RESERVED_COLUMNS;
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::source::kept::KeptType;
 use dlc_rows::Value;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::source::kept::KeptType;
 use indexmap::IndexMap;
 use jsonschema::Validator;
 use serde::Deserialize;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dlc_os::terminal::notice;
-use dlc_protocol::model::HubCommit;
+use dlc_types::model::HubCommit;
 
 use crate::export;
 use crate::hub::{DownloadError, HubError, Repository};

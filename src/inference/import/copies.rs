@@ -8,7 +8,7 @@ use std::path::Path;
 
 use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_os::cache;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 
 /// The directory in dlc's cache that has the downloads and the exports.
 pub(crate) const EXPORTS: &str = "export";

@@ -15,7 +15,8 @@ use dlc_model::document::{TooManyValues, check_complexity};
 use dlc_model::onnx;
 use dlc_model::onnx::{Chunk, ExternalData, FILE_BYTES_MAX, OnnxError};
 use dlc_model::weights::{WeightsCache, WeightsFile};
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde_json::Value;
 
 use crate::copies;

@@ -48,9 +48,9 @@ use dlc_os::progress::StepClock;
 use dlc_os::terminal::detail;
 use dlc_os::units::format_bytes;
 use dlc_os::{atomic_file, progress};
-use dlc_protocol::model::HubCommit;
-use dlc_protocol::outcome::DECODER_VERSION;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::model::HubCommit;
+use dlc_types::outcome::DECODER_VERSION;
 
 use self::cache::Entry;
 pub(crate) use self::cache::record_use;

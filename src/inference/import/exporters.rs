@@ -31,7 +31,8 @@
 
 use dlc_model::manifest::{LABELS_MAX, Layout, Output};
 use dlc_model::onnx::GraphInfo;
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde_json::{Value, json};
 
 use crate::conflict::{GRAPH, Source};

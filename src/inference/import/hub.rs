@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dlc_os::progress;
-use dlc_protocol::model::HubCommit;
+use dlc_types::model::HubCommit;
 use url::Url;
 
 pub(crate) use self::cache::CachedSnapshot;

@@ -17,11 +17,12 @@ use std::collections::BTreeMap;
 
 use dlc_image::AxisOrder;
 use dlc_model::manifest::Manifest;
-use dlc_model::onnx::{self, Fingerprint};
+use dlc_model::onnx;
+use dlc_model::onnx::Fingerprint;
 use dlc_model::weights::WeightsFile;
-use dlc_protocol::model::ModelIdentity;
-use dlc_protocol::outcome::DECODER_VERSION;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::model::ModelIdentity;
+use dlc_types::outcome::DECODER_VERSION;
 use serde::Serialize;
 use serde_json::{Value, json};
 

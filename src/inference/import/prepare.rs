@@ -10,21 +10,21 @@ use dlc_model::manifest::{
     Activation, Detector, Fit, InputSpec, Layout, Manifest, ManifestError, Output, Role,
     count_classes,
 };
-use dlc_model::onnx::{self, GraphInfo, OnnxError};
+use dlc_model::onnx;
+use dlc_model::onnx::{GraphInfo, OnnxError};
 use dlc_model::postprocess::OutputRequest;
 use dlc_model::weights::WeightsFile;
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 use serde::Deserialize;
 
 use crate::conflict::{Conflict, SETTLE, Source};
-use crate::copies;
 use crate::detectors::{DetectorSettings, Evidence, test_run};
 use crate::directory::{ModelDirectory, ReadError};
 use crate::exporters::{self, ExportMetadata, MetadataError};
-use crate::labels;
 use crate::preprocessor::{InputError, Preprocessing, Sourced};
 use crate::tasks::{self, Meaning, UnclearTask};
 use crate::ultralytics::{self, UnknownTask};
+use crate::{copies, labels};
 
 const IMAGENET_CLASSES: u64 = 1_000;
 

@@ -8,8 +8,8 @@ use dlc_model::manifest::{Manifest, TextEncoder};
 use dlc_model::postprocess::OutputRequest;
 use dlc_model::weights::WeightsFile;
 use dlc_os::terminal::{detail, is_verbose};
-use dlc_protocol::model::{ModelOrigin, OutputKind};
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::model::{ModelOrigin, OutputKind};
 
 use crate::commits::Snapshot;
 use crate::directory::ReadError;

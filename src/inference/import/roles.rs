@@ -5,7 +5,7 @@
 
 use dlc_model::manifest::{Output, Role};
 use dlc_model::onnx::GraphInfo;
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 
 use crate::exporters::ExportMetadata;
 use crate::ultralytics::UltralyticsTask;

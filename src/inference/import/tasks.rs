@@ -17,7 +17,7 @@
 use dlc_model::manifest::{Activation, Detector, Output, Role};
 use dlc_model::onnx::{Ending, GraphInfo, GraphOutput};
 use dlc_model::postprocess::{OutputRequest, describe_outputs};
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 
 use crate::detectors::{self, DetectorError, Evidence};
 use crate::exporters::ExportMetadata;

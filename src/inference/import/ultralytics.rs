@@ -1,7 +1,7 @@
 //! The tasks that Ultralytics records in the metadata of its exports.
 
 use dlc_model::onnx::GraphInfo;
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 
 /// The task of an export of Ultralytics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

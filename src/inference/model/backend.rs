@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_image::InputImage;
-use dlc_protocol::model::precision::Arithmetic;
+use dlc_types::model::precision::Arithmetic;
 
 pub use self::bfloat16::{Bfloat16Backend, Bfloat16Obstacle};
 pub use self::device::{Device, GpuError, UnknownDevice};

@@ -6,7 +6,7 @@ mod boxes;
 
 use std::collections::HashMap;
 
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 use serde::Deserialize;
 
 pub use self::boxes::{BoxLimits, BoxMatch, Position};

@@ -1,6 +1,6 @@
 //! Limits the memory that parsing a model's TOML and label files can take. A limit on the file size
 //! is not enough: a document of tiny tables parses to a tree that is a hundred times as large as
-//! its text. JSON has its own reader, [`dlc_protocol::encoding::json`].
+//! its text. JSON has its own reader, [`dlc_types::encoding::json`].
 
 /// The limit on the memory cost of parsing a TOML or label file, estimated as a weighted count of
 /// its punctuation. It admits a manifest with the maximum number of labels and a linear head.

@@ -283,7 +283,7 @@ fn largest_eigenvalue(samples: &Array2<f32>, weights: &Array1<f32>) -> f32 {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::types::Rng;
+    use dlc_types::Rng;
 
     use super::*;
 

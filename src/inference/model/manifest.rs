@@ -13,9 +13,9 @@ use std::path::Path;
 
 pub use dlc_image::{Filter, Fit, InputSpec, Resize};
 use dlc_image::{ImageError, InputTensor, Normalization};
-use dlc_protocol::job::EXTRA_MODELS_MAX;
-use dlc_protocol::model::{ModelIdentity, ModelOrigin, OutputKind};
-use dlc_protocol::types::{Digest, ModelFile, ModelName};
+use dlc_types::job::EXTRA_MODELS_MAX;
+use dlc_types::model::{ModelIdentity, ModelOrigin, OutputKind};
+use dlc_types::{Digest, ModelFile, ModelName};
 use serde::{Deserialize, Serialize};
 
 pub use self::detector::{Detector, Layout, YoloHead};

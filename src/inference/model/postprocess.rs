@@ -15,10 +15,10 @@ mod raw;
 mod request;
 
 use dlc_image::Geometry;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::Schema;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
 
 pub use self::budget::StopSignal;
 use self::classification::{Classification, LabelSet};

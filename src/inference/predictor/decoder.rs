@@ -6,13 +6,13 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use dlc_image::convert::convert;
-use dlc_image::isolated::{self, DecodeError};
+use dlc_image::isolated::DecodeError;
 use dlc_image::metadata::FileMetadata;
-use dlc_image::{DecodedImage, Geometry, ImageError, InputSpec, View};
+use dlc_image::{DecodedImage, Geometry, ImageError, InputSpec, View, isolated};
 use dlc_model::postprocess::extras;
 use dlc_os::compute_threads;
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::Value;
+use dlc_types::outcome::Outcome;
 use parking_lot::Mutex;
 
 use crate::extra_values::ExtraValues;

@@ -5,9 +5,9 @@
 
 use dlc_image::metadata::FileMetadata;
 use dlc_model::postprocess::{detection, extras};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::{Record, Value};
+use dlc_types::job::OutputSpec;
+use dlc_types::outcome::Outcome;
 
 /// What `--also` and `--metadata` add to the row of one image.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dlc_os::compute_threads;
-use dlc_protocol::outcome::Outcome;
+use dlc_types::outcome::Outcome;
 use parking_lot::{Condvar, Mutex};
 
 use crate::decoder::{Decoded, Prepared};

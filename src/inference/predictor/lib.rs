@@ -6,7 +6,7 @@
 //! use dlc_runners::ModelLoader;
 //! use dlc_model::{backend::Device, manifest::Manifest, postprocess::OutputRequest};
 //! use dlc_predictor::{Predictor, RowSpec};
-//! use dlc_protocol::model::precision::Precision;
+//! use dlc_types::model::precision::Precision;
 //!
 //! // The model runs in a subprocess, which is this program, started again.
 //! dlc_runners::run_if_sandboxed();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 use crate::decoder::Prepared;
 

@@ -12,16 +12,17 @@ use dlc_model::backend::{
 };
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
-use dlc_model::postprocess::{self, OutputRequest, Postprocessor, RequestError, StopSignal};
+use dlc_model::postprocess::{OutputRequest, Postprocessor, RequestError, StopSignal};
 use dlc_model::tensor::NamedTensors;
-use dlc_model::weights::{self, WeightsFile};
+use dlc_model::weights::WeightsFile;
+use dlc_model::{postprocess, weights};
 use dlc_os::compute_threads;
-use dlc_protocol::job::{Decoding, DecodingScale, OutputSpec};
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::failure::{Failure, Fault};
 use dlc_rows::Schema;
 use dlc_sandbox::SandboxError;
+use dlc_types::failure::{Failure, Fault};
+use dlc_types::job::{Decoding, DecodingScale, OutputSpec};
+use dlc_types::model::precision::Precision;
+use dlc_types::outcome::Outcome;
 
 use self::bundle::LoadedExtra;
 use crate::precision::{HalfPrecision, PrecisionChecks};

@@ -8,9 +8,9 @@ use crossbeam_channel::Sender;
 use dlc_image::Warning;
 use dlc_model::postprocess::StopSignal;
 use dlc_os::compute_threads;
-use dlc_protocol::metrics::stages::{Stage, StageTimes};
-use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
-use dlc_protocol::scheduler::failure::{Failure, Fault};
+use dlc_types::failure::{Failure, Fault};
+use dlc_types::metrics::stages::{Stage, StageTimes};
+use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
 use parking_lot::{Mutex, RwLock};
 
 use crate::decoder::{self, Prepared};

@@ -24,10 +24,10 @@ use dlc_model::backend::{Backend, Bfloat16Backend};
 use dlc_model::manifest::Architecture;
 use dlc_os::compute_threads;
 use dlc_os::processor::Bfloat16Support;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::model::precision::{Arithmetic, ArithmeticChoice};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::failure::{Failure, Fault};
+use dlc_types::failure::{Failure, Fault};
+use dlc_types::model::OutputKind;
+use dlc_types::model::precision::{Arithmetic, ArithmeticChoice};
+use dlc_types::outcome::Outcome;
 use parking_lot::Mutex;
 
 use self::reference::{Reference, is_blank};

@@ -11,9 +11,9 @@ use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_model::weights::WeightsFile;
 use dlc_os::compute_threads;
-use dlc_protocol::model::precision::{ArithmeticChoice, Precision};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
+use dlc_types::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
+use dlc_types::model::precision::{ArithmeticChoice, Precision};
+use dlc_types::outcome::Outcome;
 use parking_lot::Mutex;
 
 use crate::decoder;

@@ -13,11 +13,11 @@ use std::sync::Arc;
 
 use dlc_image::{DecodedImage, Geometry, Warning};
 use dlc_model::postprocess::detection::tiles::Tiles;
-use dlc_model::postprocess::detection::{self, DEFAULT_THRESHOLD, Detections};
-use dlc_model::postprocess::{StopSignal, schema};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
+use dlc_model::postprocess::detection::{DEFAULT_THRESHOLD, Detections};
+use dlc_model::postprocess::{StopSignal, detection, schema};
 use dlc_rows::Schema;
+use dlc_types::job::OutputSpec;
+use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX};
 
 /// The maximum number of boxes in all tiles of an image before they are merged. A row has room for
 /// about a tenth of this number.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use dlc_image::{InputSpec, View};
 use dlc_os::compute_threads;
-use dlc_protocol::outcome::Outcome;
+use dlc_types::outcome::Outcome;
 
 use crate::decoder;
 use crate::model::{BatchError, FailedBatch, LoadedModel, PassContext, RowSize, RowSpec};

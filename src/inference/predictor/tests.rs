@@ -11,10 +11,10 @@ use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_model::weights::WeightsFile;
-use dlc_protocol::model::ModelOrigin;
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::scheduler::failure::{Failure, Fault};
 use dlc_sandbox::SandboxError;
+use dlc_types::failure::{Failure, Fault};
+use dlc_types::model::ModelOrigin;
+use dlc_types::model::precision::Precision;
 use parking_lot::Mutex;
 
 use crate::quarantine::{BROKEN_RUNNERS_MAX, SURPLUS_AT_FAULT_MAX};

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use dlc_image::convert::convert;
-use dlc_image::isolated::{self, DecodeError};
-use dlc_image::{InputImage, InputSpec, View};
-use dlc_protocol::job::{Decoding, DecodingScale};
+use dlc_image::isolated::DecodeError;
+use dlc_image::{InputImage, InputSpec, View, isolated};
+use dlc_types::job::{Decoding, DecodingScale};
 
 /// Specifies how a job decodes and preprocesses each image file.
 #[derive(Clone)]

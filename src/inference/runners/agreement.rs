@@ -6,7 +6,7 @@ use dlc_image::{InputImage, Layout, Samples};
 use dlc_model::backend::{BackendError, GpuError};
 use dlc_model::manifest::{InputSpec, Manifest};
 use dlc_model::tensor::{NamedTensors, Tensor};
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 
 use crate::runner::Runner;
 use crate::test_size::test_size;

@@ -91,7 +91,7 @@ fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
     let arguments = [GPU_PROBE_WORKLOAD, &json];
     let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
     let names: Option<Vec<String>> =
-        dlc_protocol::decode(&sandbox.request::<BackendError>(&[])??).ok();
+        dlc_types::decode(&sandbox.request::<BackendError>(&[])??).ok();
     match names {
         Some(names) if usize::from(gpu.index) < names.len() => Ok(names),
         _ => Err(SandboxError::MalformedMessage.into()),

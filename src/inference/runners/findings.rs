@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_os::{atomic_file, cache, processor};
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -14,9 +14,9 @@ use dlc_model::weights::WeightsFile;
 use dlc_os::compute_threads;
 use dlc_os::memory::{available_memory, oom_kill_count};
 use dlc_os::terminal::FOR_USER;
-use dlc_protocol::model::precision::Arithmetic;
-use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
+use dlc_types::Digest;
+use dlc_types::model::precision::Arithmetic;
 
 use crate::agreement;
 use crate::bfloat16::Bfloat16Policy;

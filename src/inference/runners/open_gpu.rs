@@ -63,6 +63,6 @@ fn unusable(error: BackendError) -> GpuError {
 /// of all GPUs.
 pub(crate) fn serve_gpu_probe(gpu: &str) -> io::Result<()> {
     let (server, opened) = enter(serde_json::from_str(gpu)?)?;
-    let names = opened.as_ref().map(|gpu| dlc_protocol::encode(&gpu.names));
+    let names = opened.as_ref().map(|gpu| dlc_types::encode(&gpu.names));
     server.serve(|_| names.clone())
 }

@@ -36,7 +36,7 @@ impl RawRunner {
         let sandbox = Sandbox::start_with_file(program, &[WORKLOAD], 0, None, Some(file.as_fd()));
         let runner = RawRunner(sandbox?);
         let signature =
-            runner.0.request::<BackendError>(&[&dlc_protocol::encode(&file.range())])??;
+            runner.0.request::<BackendError>(&[&dlc_types::encode(&file.range())])??;
         Ok((runner, signature))
     }
 
@@ -83,8 +83,8 @@ pub(crate) fn serve() -> io::Result<()> {
     server.serve(|request| match &loaded {
         Some(model) => model.run(&request.message),
         None => {
-            let range = dlc_protocol::decode(&request.message)
-                .map_err(|_| SandboxError::MalformedMessage)?;
+            let range =
+                dlc_types::decode(&request.message).map_err(|_| SandboxError::MalformedMessage)?;
             let file = file.take().expect("the parent ends a process whose load has failed");
             let mapped = WeightsFile::new(file, range).map().map_err(BackendError::unreadable)?;
             let model = loaded.insert(RawModel::load(&mapped, threads)?);

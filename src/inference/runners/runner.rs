@@ -18,9 +18,9 @@ use dlc_model::backend::{BackendError, Runtime};
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::NamedTensors;
 use dlc_model::weights::WeightsFile;
-use dlc_protocol::model::precision::Arithmetic;
-use dlc_protocol::types::Digest;
 use dlc_sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
+use dlc_types::Digest;
+use dlc_types::model::precision::Arithmetic;
 use serde::{Deserialize, Serialize};
 
 pub use self::server::{Images, Load, Model, serve_model};
@@ -138,9 +138,9 @@ impl Runner {
         let file = Some(weights.as_fd());
         let sandbox =
             Sandbox::start_with_file(program, &arguments, ROUND_BYTES_MAX, libraries, file)?;
-        let response = sandbox.request::<BackendError>(&[&dlc_protocol::encode(&request)])??;
+        let response = sandbox.request::<BackendError>(&[&dlc_types::encode(&request)])??;
         let (mut readiness, measurements): (Readiness, Option<Measurements>) =
-            dlc_protocol::decode(&response).map_err(|_| SandboxError::MalformedMessage)?;
+            dlc_types::decode(&response).map_err(|_| SandboxError::MalformedMessage)?;
         let was_measured_before = request.measurements.is_some();
         if let Some(measurements) = measurements.filter(|_| !was_measured_before) {
             subject.remember(&measurements);
@@ -178,7 +178,7 @@ impl Runner {
         outputs: &[&str],
     ) -> Result<Duration, BackendError> {
         let response = self.send_round(images, outputs, Response::CpuTime)?;
-        Ok(dlc_protocol::decode(&response).map_err(|_| SandboxError::MalformedMessage)?)
+        Ok(dlc_types::decode(&response).map_err(|_| SandboxError::MalformedMessage)?)
     }
 
     fn send_round(
@@ -193,7 +193,7 @@ impl Runner {
             response,
         };
         let pixels = Vec::from_iter(images.iter().map(|image| &image.bytes[..]));
-        self.sandbox.request_with_shared(&[&dlc_protocol::encode(&round)], &pixels)?
+        self.sandbox.request_with_shared(&[&dlc_types::encode(&round)], &pixels)?
     }
 
     /// Returns the total time during which the model's process has had a request in flight.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use dlc_image::InputImage;
 use dlc_model::backend::{Backend, BackendError, Placement};
 use dlc_model::tensor::NamedTensors;
-use dlc_protocol::model::precision::Arithmetic;
+use dlc_types::model::precision::Arithmetic;
 use parking_lot::Mutex;
 
 use crate::health_check::HealthCheck;

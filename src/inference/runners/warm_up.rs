@@ -6,9 +6,9 @@ use dlc_model::manifest::{Activation, InputSpec, Manifest};
 use dlc_model::postprocess::{OutputRequest, StopSignal, maps, postprocessor, resolve};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_model::vector;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::types::{Digest, Rng};
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
+use dlc_types::{Digest, Rng};
 use serde::{Deserialize, Serialize};
 
 use crate::agreement::test_image;

@@ -6,10 +6,11 @@
 use std::io;
 use std::time::Duration;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_sandbox::{
     Hardware, OnDemandSandbox, SandboxError, Server, TimeLimit, limit_resident_memory,
 };
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde::{Deserialize, Serialize};
 
 use crate::{

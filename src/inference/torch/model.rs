@@ -4,9 +4,10 @@ use std::ffi::c_void;
 
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::{Architecture, InputSpec};
-use dlc_model::tensor::{self, EMBEDDING, NamedTensors, PROBABILITIES};
-use dlc_protocol::model::precision::Arithmetic;
+use dlc_model::tensor;
+use dlc_model::tensor::{EMBEDDING, NamedTensors, PROBABILITIES};
 use dlc_runners::runner::{Images, Model, Readiness};
+use dlc_types::model::precision::Arithmetic;
 use rayon::prelude::*;
 use tch::{Cuda, Device, Kind, TchError, Tensor};
 

@@ -9,8 +9,8 @@ use std::{fs, io};
 
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_os::{atomic_file, dirs};
-use dlc_protocol::types::Digest;
 use dlc_runners::one_line;
+use dlc_types::Digest;
 use tch::nn::{AdamW, OptimizerConfig as _, VarStore};
 use tch::vision::dataset::Dataset;
 use tch::vision::mnist;

@@ -9,7 +9,8 @@ use std::io::{Read as _, Seek as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde::Deserialize;
 use serde_json::Value;
 

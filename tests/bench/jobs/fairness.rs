@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
-use dlc_protocol::client::{JobStats, ReadRequest, Reply};
+use dlc_messages::client::{JobStats, ReadRequest, Reply};
 use test_support::digits::{Split, write_digits};
 use test_support::measurements::{env_number, record};
 use test_support::{Cluster, wait_until};

@@ -1,6 +1,6 @@
 //! The parts `in-place`, `busy` and `traffic` of the scaling benchmark.
 
-use dlc_protocol::Counter;
+use dlc_messages::Counter;
 use test_support::measurements::record;
 
 use crate::cores::{CORES, SHARE_GIGABITS, Work};

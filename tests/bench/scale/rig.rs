@@ -3,7 +3,7 @@
 
 use std::process::{Command, Stdio};
 
-use dlc_protocol::Counter;
+use dlc_messages::Counter;
 use rayon::prelude::*;
 use serde_json::Value;
 use tempfile::TempDir;

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use dlc_model::manifest::Manifest;
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 use jpeg_encoder::{ColorType, Encoder};
 use rayon::prelude::*;
 use test_support::onnx::{file, graph, integers, node, value};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStatus, JobSummary};
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::scheduler::JobControl;
-use dlc_protocol::types::Time;
+use dlc_messages::client::{JobStatus, JobSummary};
+use dlc_messages::scheduler::JobControl;
+use dlc_types::Time;
+use dlc_types::job::JobSpec;
 
 use super::{LIMIT, LOST_CALLS, PAID_CALLS, REPEATED_CALLS, Server, ServerScript};
 use crate::clients::model_key;

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use dlc_membership::Output;
+use dlc_messages::membership::{Datagram, MembershipRequest};
+use dlc_messages::{decode_datagram, encode_datagram};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::membership::{Datagram, MembershipRequest};
-use dlc_protocol::types::View;
-use dlc_protocol::{decode_datagram, encode_datagram};
 use dlc_transport::secure::OpenOutcome;
+use dlc_types::View;
 
 use super::{Action, BootId, Channel, HostId, HostProcess, MembershipHandler, PingInput, Sim};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::{Incarnation, Member, ServerId, Time, View};
+use dlc_types::{Incarnation, Member, ServerId, Time, View};
 
 use super::{DETECTION_MAX, FAILURES_MAX, JOIN_GRACE, PARTITION_GRACE, REMOVED_AFTER_PARTITION};
 use crate::event_loop::{BootId, Sim};

@@ -1,10 +1,10 @@
 //! Checks that an acknowledged put is on enough disks (P3).
 
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::log::{Change, LogCommand};
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{BlobId, REPLICAS, Time};
+use dlc_messages::log::{Change, LogCommand};
+use dlc_messages::sdfs::CatalogCommand;
 use dlc_raft::Payload;
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::{BlobId, REPLICAS, Time};
 use test_checkers::history::PutId;
 
 use super::{DETECTION_MAX, PARTITION_GRACE};

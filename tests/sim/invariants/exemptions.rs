@@ -1,7 +1,7 @@
 //! Exemptions from the durability guarantee (P3): the disks that a put need not wait for, because
 //! they are faulty or unreachable from the leader.
 
-use dlc_protocol::types::{DiskState, Health};
+use dlc_types::{DiskState, Health};
 
 use super::{
     BlobId, DISK_HANG_THRESHOLD, DISK_RECOVERY_MAX, HostId, InvariantChecker, JOIN_GRACE,

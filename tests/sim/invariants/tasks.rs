@@ -1,8 +1,8 @@
 //! Checks where and how often tasks and their inputs run.
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::task::Task;
-use dlc_protocol::types::JobId;
+use dlc_messages::scheduler::task::Task;
+use dlc_types::JobId;
+use dlc_types::outcome::Outcome;
 
 use crate::event_loop::Sim;
 use crate::network::HostId;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dlc_membership::*;
-use dlc_protocol::types::*;
+use dlc_types::*;
 use rayon::prelude::*;
 
 use crate::harness::*;

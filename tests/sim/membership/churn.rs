@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 
 use crate::harness::{Cluster, ProcessState, Trace, millis, secs};
 

@@ -14,12 +14,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_membership::{Introducer, Membership, Output};
-use dlc_protocol::membership::JoinRefusal;
-use dlc_protocol::types::{
+use dlc_messages::membership::JoinRefusal;
+use dlc_transport::secure::{DatagramSessions, Key, Keyring};
+use dlc_types::{
     ClusterId, Identity, Incarnation, Member, MemberState, NodeId, Rng, StorageId, Time, WallTime,
     ring_position,
 };
-use dlc_transport::secure::{DatagramSessions, Key, Keyring};
 
 use self::network::NetworkEvent;
 pub use self::observers::ViewChange;

@@ -1,8 +1,8 @@
 //! Joining, leaving and rejoining while introducers start and stop.
 
 use dlc_membership::*;
-use dlc_protocol::membership::{Datagram, MemberDatagram, Message, RecipientTag, SenderTag};
-use dlc_protocol::types::*;
+use dlc_messages::membership::{Datagram, MemberDatagram, Message, RecipientTag, SenderTag};
+use dlc_types::*;
 
 use crate::harness::*;
 

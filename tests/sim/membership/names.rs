@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use dlc_membership::*;
-use dlc_protocol::membership::JoinRefusal;
-use dlc_protocol::types::*;
+use dlc_messages::membership::JoinRefusal;
+use dlc_types::*;
 
 use crate::harness::*;
 

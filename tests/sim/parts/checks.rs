@@ -8,12 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::client::JobStatus;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{DestinationFile, Identity};
-use dlc_protocol::results::Row;
-use dlc_protocol::types::FileName;
+use dlc_messages::client::JobStatus;
 use dlc_scheduler::state::Job;
+use dlc_types::FileName;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{DestinationFile, Identity};
+use dlc_types::row::Row;
 use serde_json::Value;
 
 use super::dataset::{BAD_IMAGE, Health, Input, Night, OUTAGE, Shape};

@@ -1,7 +1,7 @@
 //! Counts the requests with which a writer opens, rewrites and closes a table of many parts.
 
-use dlc_protocol::parts::{RunId, WriterActivity};
-use dlc_protocol::source::listing::ListedFile;
+use dlc_types::parts::{RunId, WriterActivity};
+use dlc_types::source::listing::ListedFile;
 
 use super::dataset::{Health, image, members};
 use super::lone_writer::{Coordinator, PART_ROWS, Run};

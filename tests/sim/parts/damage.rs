@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::parts::{DestinationFile, PartName, RunId, RunSummary, WriterActivity};
-use dlc_protocol::types::Time;
+use dlc_types::Time;
+use dlc_types::parts::{DestinationFile, PartName, RunId, RunSummary, WriterActivity};
 use serde_json::Value;
 
 use super::dataset::images;

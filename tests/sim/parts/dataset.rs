@@ -6,15 +6,16 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Identity, IdentityKind, NamedIdentity};
-use dlc_protocol::results::Row;
-use dlc_protocol::source::listing::{
-    Cursor, CursorId, FilePart, FileStamp, Findings, ListRequest, ListedFile, ListedPage, Locator,
-    RelativePath, Survey,
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_types::Digest;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{Identity, IdentityKind, NamedIdentity};
+use dlc_types::row::Row;
+use dlc_types::source::listing::{
+    Cursor, CursorId, FilePart, FileStamp, Findings, ListedFile, ListedPage, Locator, RelativePath,
+    Survey,
 };
-use dlc_protocol::source::selection::Selection;
-use dlc_protocol::types::Digest;
+use dlc_types::source::selection::Selection;
 
 use crate::node_io::expected_outcome;
 

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::job::{JobSpec, SinkSpec, SourceSpec};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{
-    Identity, IdentityKind, NamedIdentity, Opened, PartsSpec, RunId, SourceColumns, WriterActivity,
-};
-use dlc_protocol::results::{PartKind, Row};
-use dlc_protocol::scheduler::held::{PartFormat, PartOrder, PartTarget, StagingArea, TableFormat};
-use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::source::listing::{Cursor, ListedFile, ListedPage};
-use dlc_protocol::source::selection::Format;
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, JobId, Term, Time};
+use dlc_messages::scheduler::held::{PartOrder, PartTarget};
 use dlc_scheduler::leader::apply_verdicts;
 use dlc_tables::part::encode_part;
 use dlc_tables::{Completion, EarlierRows, Goal, PendingPart, Staging, Writer, WriterOrders};
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::job::{JobSpec, SinkSpec, SourceSpec};
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{
+    Identity, IdentityKind, NamedIdentity, Opened, PartFormat, PartKind, PartsSpec, RunId,
+    SourceColumns, StagingArea, TableFormat, WriterActivity,
+};
+use dlc_types::row::Row;
+use dlc_types::source::listing::{Cursor, ListedFile, ListedPage};
+use dlc_types::source::selection::Format;
+use dlc_types::{Blob, BlobId, Digest, FileName, JobId, LocatedBlob, Term, Time, UploadedFile};
 
 use super::ROOT;
 use super::checks::History;
@@ -138,7 +138,10 @@ impl Coordinator {
                 encode_part(&PlainEncoder, &order.format, rows).expect("any row can be encoded");
             // Every third part comes from a worker that cannot write to the destination.
             if sequence % 3 != 2
-                && let Some(staged) = stage(Staging::new(&order, area, content.clone()), storage)
+                && let Some(staged) = stage(
+                    Staging::new(order.id, order.name.clone(), area, content.clone()),
+                    storage,
+                )
             {
                 blob = staged.0.blob;
                 kind = staged.1;

@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use dlc_node::io::NodeEvent;
-use dlc_protocol::job::{JobSpec, SinkSpec};
-use dlc_protocol::parts::{
+use dlc_tables::{Site, Storage as _, newest_table_lease};
+use dlc_types::JobId;
+use dlc_types::job::{JobSpec, SinkSpec};
+use dlc_types::parts::{
     DestinationFile, Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, Sight,
 };
-use dlc_protocol::types::JobId;
-use dlc_tables::{Site, Storage as _, newest_table_lease};
 
 use super::outages::failure_of;
 use super::storage::MemoryStorage;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::parts::{RunId, WriterActivity};
-use dlc_protocol::types::{JobId, Time};
 use dlc_scheduler::state::Job;
+use dlc_types::parts::{RunId, WriterActivity};
+use dlc_types::{JobId, Time};
 
 use super::Night;
 use super::dataset::members;

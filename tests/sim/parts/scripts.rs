@@ -5,7 +5,7 @@
 
 use std::error::Error;
 
-use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
+use dlc_types::parts::{DestinationFile, RunId, WriterActivity};
 use serde_json::Value;
 
 use super::dataset::{Health, image, images};

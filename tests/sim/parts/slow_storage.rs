@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
 use dlc_tables::Storage as _;
+use dlc_types::parts::{DestinationFile, RunId, WriterActivity};
 
 use super::checks::History;
 use super::dataset::{Night, images, members};

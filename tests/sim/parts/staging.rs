@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::results::{LoggedPart, PartKind, Row};
-use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_tables::Staging;
 use dlc_tables::part::encode_part;
+use dlc_types::parts::PartKind;
+use dlc_types::row::Row;
 
 use super::storage::PlainEncoder;
 use crate::event_loop::Sim;
@@ -36,7 +38,7 @@ impl Sim {
             }
             PartTarget::Destination(area) => {
                 self.count("parts that workers stage");
-                let staging = Staging::new(&order, area, content);
+                let staging = Staging::new(order.id, order.name.clone(), area, content);
                 self.schedule_staging(id, StagingThread { order, rows, staging });
             }
         }

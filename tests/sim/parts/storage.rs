@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::parts::{DestinationFile, PartName};
-use dlc_protocol::results::Row;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::source::listing::ByteRange;
-use dlc_protocol::types::{BlobId, Digest, Rng};
-use dlc_protocol::{decode, encode};
 use dlc_tables::part::{DamagedPart, decode_part};
 use dlc_tables::{
     Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
+use dlc_types::job::OutputSpec;
+use dlc_types::parts::{DestinationFile, PartName};
+use dlc_types::row::Row;
+use dlc_types::source::listing::ByteRange;
+use dlc_types::{BlobId, Digest, LocatedBlob, Rng, decode, encode};
 use parking_lot::{Mutex, RwLock};
 
 /// The number of files that one request of a listing returns.

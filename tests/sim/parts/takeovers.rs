@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::parts::{DestinationFile, RunId, WriterActivity};
-use dlc_protocol::types::Time;
 use dlc_tables::{Goal, Writer, WriterOrders};
+use dlc_types::Time;
+use dlc_types::parts::{DestinationFile, RunId, WriterActivity};
 
 use super::checks::History;
 use super::dataset::{Night, images};
@@ -173,7 +173,7 @@ fn a_successor_keeps_the_dataset_format_that_its_predecessor_has_recorded() {
 #[test]
 #[should_panic(expected = "a deposed writer has changed the table")]
 fn fencing_failpoints_are_caught() {
-    use dlc_protocol::failpoints::{Failpoint, activate};
+    use dlc_types::failpoints::{Failpoint, activate};
 
     activate(Some(Failpoint::DeposedWriterPublishes));
     a_paused_writer_changes_nothing_after_its_job_has_completed();
@@ -227,7 +227,7 @@ fn a_late_pruning_loses_no_row_after_the_images_have_returned() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn rewriting_failpoints_are_caught() {
-    use dlc_protocol::failpoints::{Failpoint, activate};
+    use dlc_types::failpoints::{Failpoint, activate};
 
     for failpoint in [
         Failpoint::PartOverwritten,
@@ -328,7 +328,7 @@ fn a_deposed_writer_renames_no_part_that_was_staged_later() {
 #[test]
 #[should_panic(expected = "renamed after the lease was lost")]
 fn renaming_failpoints_are_caught() {
-    use dlc_protocol::failpoints::{Failpoint, activate};
+    use dlc_types::failpoints::{Failpoint, activate};
 
     activate(Some(Failpoint::RenameAfterLeaseLost));
     a_deposed_writer_renames_no_part_that_was_staged_later();

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dlc_client::{Client, ask};
+use dlc_messages::client::{ConnectionRequest, DashboardAddress, Reply};
 use dlc_os::terminal::notice;
-use dlc_protocol::client::{ConnectionRequest, DashboardAddress, Reply};
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
 use serde_json::json;
 
 use crate::{CommandError, CommandOutput, command_output};

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dlc_client::{Client, ClientError, ErrorKind, ask};
-use dlc_os::progress;
-use dlc_protocol::client::{
+use dlc_messages::client::{
     BLOB_SHARDS, ConnectionRequest, LostReplicas, MemberInfo, NodeRequest, ReadRequest, Reply,
     Role, StoredVersion, UnderReplicated, Verified,
 };
-use dlc_protocol::types::{BlobId, FileName, NodeId, Version};
+use dlc_os::progress;
+use dlc_types::{BlobId, FileName, NodeId, Version};
 use indicatif::{DecimalBytes, ProgressBar};
 use serde_json::json;
 

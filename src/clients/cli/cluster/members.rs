@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ErrorKind, ask};
-use dlc_os::progress;
-use dlc_protocol::client::{
+use dlc_messages::client::{
     ConnectionRequest, EventFilter, MemberInfo, NodeRequest, Refusal, Reply, Role,
 };
-use dlc_protocol::types::{DiskState, NodeId, SLOW_LINK_WARNING};
+use dlc_os::progress;
+use dlc_types::{DiskState, NodeId, SLOW_LINK_WARNING};
 use serde_json::json;
 
 use crate::error::Failure;

@@ -14,12 +14,12 @@
 use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, ErrorKind, ask};
-use dlc_protocol::client::{
+use dlc_messages::client::{
     BLOB_SHARDS, ConnectionRequest, LogState, MemberInfo, NodeRequest, PUT_FILES_MAX, Refusal,
     Reply, Role,
 };
-use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{Blob, BlobId, NodeId};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::{Blob, BlobId, NodeId, UploadedFile};
 use serde_json::json;
 
 use crate::error::Failure;

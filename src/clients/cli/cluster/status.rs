@@ -9,15 +9,15 @@ use std::time::Duration;
 use dlc_client::failover::Failover;
 use dlc_client::jobs::stages::arithmetic_by_node;
 use dlc_client::{Client, ClientError, ask};
-use dlc_os::signals::Interruptible;
-use dlc_os::terminal::AlternateScreen;
-use dlc_protocol::client::{
+use dlc_messages::client::{
     ConnectionRequest, EventFilter, JobStatus, JobSummary, MemberInfo, ModelDevice, NodeRequest,
     ReadRequest, RecordedEvent, Reply, Role, Straggler, UnderReplicated,
 };
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::types::{NodeId, REPLICAS};
+use dlc_os::signals::Interruptible;
+use dlc_os::terminal::AlternateScreen;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::model::precision::Precision;
+use dlc_types::{NodeId, REPLICAS};
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
 use serde_json::{Value, json};
 

@@ -9,9 +9,9 @@ use dlc_evaluation::linear_probe::{Example, Validation};
 use dlc_evaluation::report::render_probe;
 use dlc_model::vector::normalize;
 use dlc_os::terminal::{counted, notice};
-use dlc_protocol::source::address::redact;
-use dlc_protocol::types::ModelName;
 use dlc_rows::EmbeddingRow;
+use dlc_types::ModelName;
+use dlc_types::source::address::redact;
 
 use super::EmbeddingTable;
 use crate::CommandError;

@@ -10,9 +10,9 @@ use dlc_evaluation::report::{Hit, render_hits};
 use dlc_model::linear::LinearHead;
 use dlc_model::postprocess::embedding;
 use dlc_predictor::RowSpec;
-use dlc_protocol::source::address::redact;
-use dlc_protocol::text::positive;
 use dlc_rows::EmbeddingRow;
+use dlc_types::source::address::redact;
+use dlc_types::text::positive;
 use serde_json::{Value, json};
 
 use super::{EmbeddingTable, TableError};

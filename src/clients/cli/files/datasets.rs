@@ -3,14 +3,14 @@
 
 use std::path::{Path, PathBuf};
 
-use dlc_client::datasets::{self, DatasetError, LabelsFile, LocalDataset, UploadReport};
-use dlc_client::{Client, ClientError, ErrorKind};
+use dlc_client::datasets::{DatasetError, LabelsFile, LocalDataset, UploadReport};
+use dlc_client::{Client, ClientError, ErrorKind, datasets};
+use dlc_messages::client::{Refusal, StoredVersion};
+use dlc_messages::datasets::DatasetInfo;
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
-use dlc_protocol::client::{Refusal, StoredVersion};
-use dlc_protocol::source::datasets::DatasetInfo;
-use dlc_protocol::source::patterns::compare_natural;
-use dlc_protocol::types::FileName;
+use dlc_types::FileName;
+use dlc_types::source::patterns::compare_natural;
 use indicatif::{DecimalBytes, HumanCount};
 use serde_json::json;
 

@@ -7,13 +7,13 @@ pub(crate) mod text;
 
 use dlc_client::{Client, jobs};
 use dlc_evaluation::classification::{
-    self, accuracy, headline, missing, remarks, unknown_labels, unlabelled, warnings,
+    accuracy, headline, missing, remarks, unknown_labels, unlabelled, warnings,
 };
 use dlc_evaluation::metrics::{Class, Evaluation, Mistake};
-use dlc_evaluation::{EndedJob, EvaluationError, Origin, RowsSummary, report};
+use dlc_evaluation::{EndedJob, EvaluationError, Origin, RowsSummary, classification, report};
 use dlc_os::terminal::notice;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::types::NameError;
+use dlc_types::NameError;
+use dlc_types::model::OutputKind;
 use serde_json::{Value, json};
 
 use self::table::TableRows;

@@ -7,10 +7,10 @@ use dlc_client::jobs::{IfIncomplete, JobResults, ResultsError, Rows};
 use dlc_client::{Client, jobs};
 use dlc_os::atomic_file::AtomicFile;
 use dlc_os::terminal;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::results::Row;
-use dlc_protocol::types::{FileName, JobId};
 use dlc_rows::{Schema, TableLayout, TableWriter};
+use dlc_types::model::ModelKey;
+use dlc_types::row::Row;
+use dlc_types::{FileName, JobId};
 use serde_json::{Value, json};
 
 use crate::output::output_file;

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_messages::client::{JobInfo, JobStats, JobStatus, JobSummary};
+use dlc_messages::scheduler::{JobCommand, JobControl};
 use dlc_os::signals::Interruptible;
 use dlc_os::terminal::{counted, detail, notice};
 use dlc_os::{parent, progress};
-use dlc_protocol::client::{JobInfo, JobStats, JobStatus, JobSummary};
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::parts::RunSummary;
-use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::source::omissions::{Group, Omissions};
-use dlc_protocol::types::{FileName, JobId};
+use dlc_types::model::OutputKind;
+use dlc_types::parts::RunSummary;
+use dlc_types::source::omissions::{Group, Omissions};
+use dlc_types::{FileName, JobId};
 use indicatif::{HumanCount, ProgressBar};
 use serde_json::{Value, json};
 

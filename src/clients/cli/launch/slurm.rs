@@ -19,12 +19,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use dlc_client::Client;
-use dlc_os::cache::{self, CacheError};
+use dlc_messages::client::NodeRequest;
+use dlc_os::cache::CacheError;
 use dlc_os::signals::Interruptible;
-use dlc_os::terminal;
-use dlc_protocol::client::NodeRequest;
-use dlc_protocol::types::{Digest, NodeId};
+use dlc_os::{cache, terminal};
 use dlc_transport::{host_name, listen_on_wildcard, source_ip_for};
+use dlc_types::{Digest, NodeId};
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 

@@ -7,9 +7,9 @@ use dlc_client::{ClientError, ErrorKind};
 use dlc_datasets::{RecordedModel, TableModelError};
 use dlc_import::{ExportError, ImportError};
 use dlc_os::terminal::notice;
-use dlc_protocol::encoding::json;
-use dlc_protocol::encoding::json::JsonKind;
-use dlc_protocol::source::address::is_in_bucket;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::source::address::is_in_bucket;
 use serde_json::json;
 
 use crate::error::Failure;

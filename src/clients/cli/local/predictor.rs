@@ -19,10 +19,10 @@ use dlc_client::ErrorKind;
 use dlc_client::registry::ModelCopy;
 use dlc_model::backend::{BackendError, Device};
 use dlc_predictor::{Predictor, RowSpec};
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::types::ModelName;
 use dlc_runners::{DeviceError, ModelLoader};
+use dlc_types::ModelName;
+use dlc_types::model::precision::Precision;
+use dlc_types::outcome::Outcome;
 
 pub use self::pack::PackArguments;
 pub use self::serve::ServeArguments;
@@ -54,7 +54,7 @@ enum PredictorError {
     #[error("model {0}: {1}")]
     Model(ModelName, BackendError),
     #[error(transparent)]
-    RunnerFailing(#[from] dlc_protocol::scheduler::failure::Failure),
+    RunnerFailing(#[from] dlc_types::failure::Failure),
     #[error(
         "this predictor was created by another release of dlc: install the same one everywhere"
     )]

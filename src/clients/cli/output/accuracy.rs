@@ -3,10 +3,10 @@
 use dlc_client::{Client, jobs};
 use dlc_evaluation::metrics::describe_accuracy;
 use dlc_evaluation::{RowsSummary, classification};
+use dlc_messages::client::{JobInfo, JobSummary};
 use dlc_os::terminal::notice;
-use dlc_protocol::client::{JobInfo, JobSummary};
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::parts::PartsSummary;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::parts::PartsSummary;
 use serde_json::{Value, json};
 
 use crate::output::report::StoredJob;

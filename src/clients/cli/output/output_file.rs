@@ -9,11 +9,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_client::ErrorKind;
-use dlc_os::atomic_file::{self, AtomicFile, WriteError};
-use dlc_os::cache::{self, CacheError};
-use dlc_os::progress;
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::types::Digest;
+use dlc_os::atomic_file::{AtomicFile, WriteError};
+use dlc_os::cache::CacheError;
+use dlc_os::{atomic_file, cache, progress};
+use dlc_types::Digest;
+use dlc_types::parts::DestinationFile;
 
 use crate::CommandError;
 use crate::error::Failure;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::client::{JobStatus, JobSummary};
-use dlc_protocol::metrics::stages::Stage;
-use dlc_protocol::model::precision::Precision;
+use dlc_messages::client::{JobStatus, JobSummary};
+use dlc_types::metrics::stages::Stage;
+use dlc_types::model::precision::Precision;
 
 use crate::NodeKind;
 

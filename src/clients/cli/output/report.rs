@@ -3,13 +3,14 @@
 use std::io::{Read as _, Write as _};
 
 use dlc_client::{Client, jobs};
-use dlc_evaluation::report::{self, SIGNATURE};
-use dlc_evaluation::{EndedJob, EvaluationError, RowsSummary, Thumbnails};
+use dlc_evaluation::report::SIGNATURE;
+use dlc_evaluation::{EndedJob, EvaluationError, RowsSummary, Thumbnails, report};
+use dlc_messages::results::ResultSummary;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::progress;
 use dlc_os::terminal::notice;
-use dlc_protocol::results::{ResultSummary, Row, RowImage};
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
+use dlc_types::row::{Row, RowImage};
 
 use crate::CommandError;
 use crate::output::output_file;

@@ -6,13 +6,13 @@
 use std::path::Path;
 use std::time::Instant;
 
+use dlc_messages::client::JobSummary;
 use dlc_os::terminal::counted;
 use dlc_os::units::{format_bytes, format_number, format_seconds};
 use dlc_os::{parent, progress};
-use dlc_protocol::client::JobSummary;
-use dlc_protocol::parts::{Landmark, PartsSpec, RunSummary};
-use dlc_protocol::scheduler::calls::Usage;
-use dlc_protocol::text::list;
+use dlc_types::calls::Usage;
+use dlc_types::parts::{Landmark, PartsSpec, RunSummary};
+use dlc_types::text::list;
 use indicatif::HumanCount;
 use serde_json::Value;
 

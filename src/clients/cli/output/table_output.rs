@@ -11,9 +11,9 @@ use dlc_client::{ClientError, ErrorKind};
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::signals::Interruptible;
 use dlc_os::{links, parent, progress};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::results::Row;
 use dlc_rows::{Schema, TableFormat, TableLayout, TableWriter};
+use dlc_types::model::ModelKey;
+use dlc_types::row::Row;
 
 use crate::error::Failure;
 use crate::output::output_file::{self, Origin};

@@ -3,7 +3,7 @@
 //! A command describes each row once, as its `--json` object, and the table shows selected fields.
 
 use dlc_os::terminal;
-use dlc_protocol::types::Version;
+use dlc_types::Version;
 use prettytable::format::Alignment;
 use prettytable::format::consts::FORMAT_NO_LINESEP_WITH_TITLE;
 use prettytable::{Cell, Row, Table};

@@ -11,7 +11,7 @@ pub(crate) fn device(word: &str) -> Result<String, <Device as FromStr>::Err> {
 
 /// Validates the URL of `infer --share`, and returns it unchanged for a node's command line.
 pub(crate) fn url_prefix(word: &str) -> Result<String, &'static str> {
-    if dlc_protocol::source::address::is_url(word) {
+    if dlc_types::source::address::is_url(word) {
         return Ok(word.into());
     }
     Err("expected http://HOST/PREFIX or https://HOST/PREFIX. Files and buckets need no --share")

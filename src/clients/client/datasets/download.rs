@@ -9,11 +9,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use dlc_datasets::LABELS_FILE;
+use dlc_messages::datasets::DatasetFile;
 use dlc_os::{atomic_file, links};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::source::datasets::DatasetFile;
-use dlc_protocol::types::{FileName, FileRole};
 use dlc_transport::pull::PullError;
+use dlc_types::{FileName, FileRole, LocatedBlob};
 use indicatif::ProgressBar;
 use rayon::prelude::*;
 

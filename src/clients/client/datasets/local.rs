@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use dlc_datasets::{Labels, LabelsError, is_labels_file, local_images};
 use dlc_image::{Format, ImageError};
-use dlc_protocol::source::datasets::DATASET_FILES_MAX;
-use dlc_protocol::source::listing::RelativePath;
-use dlc_protocol::source::patterns::{Pattern, compare_natural};
-use dlc_protocol::types::{FileName, FileRole};
+use dlc_messages::datasets::DATASET_FILES_MAX;
 use dlc_storage::names::has_image_extension;
 use dlc_storage::{Entry, EntryKind, FileError, Root, RootError, SourceError};
+use dlc_types::source::listing::RelativePath;
+use dlc_types::source::patterns::{Pattern, compare_natural};
+use dlc_types::{FileName, FileRole};
 
 use crate::error::{ErrorKind, OperationError};
 use crate::skipped::SkippedPaths;

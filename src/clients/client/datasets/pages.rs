@@ -3,9 +3,9 @@
 //! The list comes in several replies. A name that belongs to no uploaded dataset is a *pattern*
 //! over the SDFS files, in which `cat.jpg` means `cat*.jpg`.
 
-use dlc_protocol::client::{ReadRequest, Reply};
-use dlc_protocol::source::datasets::DatasetFile;
-use dlc_protocol::types::{FileName, RequestId};
+use dlc_messages::client::{ReadRequest, Reply};
+use dlc_messages::datasets::DatasetFile;
+use dlc_types::{FileName, RequestId};
 
 use crate::error::{ErrorKind, OperationError};
 use crate::{Client, ClientError, ask};

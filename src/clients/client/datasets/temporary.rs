@@ -1,4 +1,4 @@
-//! Uploads local images for one job, as a [temporary dataset](dlc_protocol::source::datasets).
+//! Uploads local images for one job, as a [temporary dataset](dlc_messages::datasets).
 //!
 //! The cluster deletes such a dataset when its job ends, or if the client stops renewing it before
 //! the job is submitted. The images are listed and read by the same code with which a node reads
@@ -10,17 +10,17 @@ use std::path::Path;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use dlc_datasets::{Listing, Source};
-use dlc_os::progress;
-use dlc_os::terminal::{counted, notice};
-use dlc_protocol::client::{Refusal, UploadRequest};
-use dlc_protocol::source::datasets::{
+use dlc_messages::client::{Refusal, UploadRequest};
+use dlc_messages::datasets::{
     DatasetCommand, DatasetRefusal, DatasetUpload, Original, RENEWAL_INTERVAL, TEMPORARY_TTL,
 };
-use dlc_protocol::source::listing::{Cursor, ListedFile, ListedPage};
-use dlc_protocol::source::omissions::Skipped;
-use dlc_protocol::source::selection::Selection;
-use dlc_protocol::types::{FileName, JobId};
+use dlc_os::progress;
+use dlc_os::terminal::{counted, notice};
 use dlc_storage::RootError;
+use dlc_types::source::listing::{Cursor, ListedFile, ListedPage};
+use dlc_types::source::omissions::Skipped;
+use dlc_types::source::selection::Selection;
+use dlc_types::{FileName, JobId};
 use indicatif::DecimalBytes;
 
 use super::upload::{NewFile, append};

@@ -5,10 +5,10 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use dlc_protocol::client::{PUT_FILES_MAX, Refusal, Reply};
-use dlc_protocol::source::datasets::{DatasetCommand, DatasetEntry, DatasetUpload, Original};
-use dlc_protocol::source::omissions::Skipped;
-use dlc_protocol::types::{Blob, BlobId, FileName, Version};
+use dlc_messages::client::{PUT_FILES_MAX, Refusal, Reply};
+use dlc_messages::datasets::{DatasetCommand, DatasetEntry, DatasetUpload, Original};
+use dlc_types::source::omissions::Skipped;
+use dlc_types::{Blob, BlobId, FileName, Version};
 use indicatif::ProgressBar;
 
 use super::LocalDataset;

@@ -1,7 +1,7 @@
 //! Why the rows of a job cannot be read.
 
-use dlc_protocol::encoding::stored::FormatError;
-use dlc_protocol::types::{FileName, JobId};
+use dlc_types::encoding::stored::FormatError;
+use dlc_types::{FileName, JobId};
 
 use crate::error::{ErrorKind, OperationError};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::results::Row;
+use dlc_types::row::Row;
 
 /// How many of a job's last rows are wanted.
 #[derive(Clone, Copy)]

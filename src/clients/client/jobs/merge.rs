@@ -1,6 +1,6 @@
 //! Merges sorted runs of rows into input order, in bounded memory (an external merge sort).
 //!
-//! Each worker writes its rows to its own [parts](dlc_protocol::parts), whose inputs interleave, so
+//! Each worker writes its rows to its own [parts](dlc_types::parts), whose inputs interleave, so
 //! a reader needs about one part of each worker at a time. Sorted runs that do not fit into memory
 //! are spilled to temporary files.
 
@@ -9,8 +9,8 @@ use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, Write as _};
 
-use dlc_protocol::results::Row;
-use dlc_protocol::{decode_large, encode};
+use dlc_types::row::Row;
+use dlc_types::{decode_large, encode};
 
 /// The memory budget of a merge. Once the sorted runs in memory reach it, new runs are spilled to
 /// disk.
@@ -114,8 +114,8 @@ fn write_to_file(rows: Vec<Row>) -> io::Result<SortedRun> {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::outcome::Outcome;
-    use dlc_protocol::types::Rng;
+    use dlc_types::Rng;
+    use dlc_types::outcome::Outcome;
 
     use super::*;
 

@@ -1,19 +1,19 @@
-//! Reads the [parts](dlc_protocol::parts) of a job with `--out DIR/`, through the nodes that may
+//! Reads the [parts](dlc_types::parts) of a job with `--out DIR/`, through the nodes that may
 //! write to its destination.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 
+use dlc_messages::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
 use dlc_model::postprocess;
-use dlc_protocol::client::{ConnectionRequest, PublishedModel, ReadRequest, Refusal, Reply};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::{HubCommit, ModelRecord, ModelSlot};
-use dlc_protocol::parts::{PartFile, PartsSummary};
-use dlc_protocol::results::Row;
-use dlc_protocol::types::JobId;
 use dlc_rows::decode_parquet;
 use dlc_tables::part::{DamagedPart, PART_BYTES_MAX, decode_part, read_model_record};
+use dlc_types::JobId;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::{HubCommit, ModelRecord, ModelSlot};
+use dlc_types::parts::{PartFile, PartsSummary};
+use dlc_types::row::Row;
 
 use super::POLL_PERIOD_MIN;
 use super::request::JobRequest;

@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use dlc_endpoint::{Prompt, PromptError};
+use dlc_messages::client::{NodeRequest, PublishedModel, Refusal, Reply};
+use dlc_messages::scheduler::JobCommand;
 use dlc_model::postprocess::extras;
-use dlc_protocol::client::{NodeRequest, PublishedModel, Refusal, Reply};
-use dlc_protocol::job::{OutputSpec, SinkSpec};
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::scheduler::{JobCommand, LoadFailure};
-use dlc_protocol::types::ModelName;
+use dlc_types::ModelName;
+use dlc_types::failure::LoadFailure;
+use dlc_types::job::{OutputSpec, SinkSpec};
+use dlc_types::model::OutputKind;
 
 use super::request::JobRequest;
 use super::{POLL_PERIOD_MIN, PreparedJob};

@@ -10,12 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 
+use dlc_messages::client::PublishedModel;
 use dlc_model::postprocess::{DETECTORS, OutputRequest, ROWS};
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::job::{EXTRA_MODELS_MAX, JobSpec, SinkSpec};
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::parts::{PartsSpec, TableChange};
-use dlc_protocol::text::positive;
+use dlc_types::job::{EXTRA_MODELS_MAX, JobSpec, SinkSpec};
+use dlc_types::model::precision::Precision;
+use dlc_types::parts::{PartsSpec, TableChange};
+use dlc_types::text::positive;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 

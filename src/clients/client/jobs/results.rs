@@ -1,16 +1,17 @@
 //! Opens the rows of a job, whether it has ended or is running.
 //!
-//! Rows end up in [parts](dlc_protocol::parts), in SDFS or in a destination. Until then they are
+//! Rows end up in [parts](dlc_types::parts), in SDFS or in a destination. Until then they are
 //! logged or held. An ended job also stores a *summary* with its specification and row count, as
 //! the SDFS file `JOB.csv`.
 
 use std::time::{Duration, Instant};
 
-use dlc_protocol::client::{JobSummary, ReadRequest, Refusal, Reply};
-use dlc_protocol::encoding::stored::Stored;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::types::{FileName, JobId};
+use dlc_messages::client::{JobSummary, ReadRequest, Refusal, Reply};
+use dlc_messages::results::ResultSummary;
+use dlc_types::encoding::stored::Stored;
+use dlc_types::model::ModelKey;
+use dlc_types::row::Row;
+use dlc_types::{FileName, JobId};
 
 use super::error::ResultsError;
 use super::parts::Parts;

@@ -1,4 +1,4 @@
-//! Streams the rows of a job from its [parts](dlc_protocol::parts), and from the workers that still
+//! Streams the rows of a job from its [parts](dlc_types::parts), and from the workers that still
 //! hold rows.
 //!
 //! A running job may also have logged rows. A *span* is the range of input indexes that the rows of
@@ -8,13 +8,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_model::postprocess::{self, embedding};
-use dlc_protocol::client::{NodeRequest, ReadRequest, Reply};
-use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::model::{ModelKey, ModelRecord};
-use dlc_protocol::results::{FileLocation, Row, RowSpan, VanishedWarning};
-use dlc_protocol::types::{FileName, JobId};
+use dlc_messages::client::{NodeRequest, ReadRequest, Reply};
+use dlc_messages::results::{FileLocation, RowSpan};
+use dlc_model::postprocess;
+use dlc_model::postprocess::embedding;
 use dlc_rows::Schema;
+use dlc_types::job::{JobSpec, OutputSpec};
+use dlc_types::model::{ModelKey, ModelRecord};
+use dlc_types::parts::VanishedWarning;
+use dlc_types::row::Row;
+use dlc_types::{FileName, JobId};
 
 use super::error::ResultsError;
 use super::last_rows::{LastRows, RowLimit};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::client::JobSummary;
-use dlc_protocol::metrics::stages::{NodeWork, Stage, StageTimes};
-use dlc_protocol::model::precision::Arithmetic;
-use dlc_protocol::types::NodeId;
+use dlc_messages::client::JobSummary;
+use dlc_types::NodeId;
+use dlc_types::metrics::stages::{NodeWork, Stage, StageTimes};
+use dlc_types::model::precision::Arithmetic;
 use serde_json::{Map, Value, json};
 
 /// Returns a phrase such as "limited by decoding: the GPU was 40 % busy", or `None` if no task has

@@ -4,10 +4,11 @@ use std::path::{Component, Path};
 
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_image::isolated;
-use dlc_protocol::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
-use dlc_protocol::results::{FileLocation, RowImage, SharedLocation};
-use dlc_protocol::source::selection::split_root;
-use dlc_protocol::types::{FileName, FileRole};
+use dlc_messages::client::{ConnectionRequest, NodeRequest, Refusal, Reply};
+use dlc_messages::results::{FileLocation, SharedLocation};
+use dlc_types::row::RowImage;
+use dlc_types::source::selection::split_root;
+use dlc_types::{FileName, FileRole};
 
 use crate::{Client, ClientError, ask, transfer};
 

@@ -1,10 +1,10 @@
 //! Publishes a model from Hugging Face, unless the cluster already has the same commit.
 
 use dlc_import::{ImportError, Repository, Snapshot};
+use dlc_messages::client::PublishedModel;
 use dlc_model::postprocess::OutputRequest;
 use dlc_os::terminal::notice;
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::ModelOrigin;
+use dlc_types::model::ModelOrigin;
 
 use super::{import, published, read_manifest};
 use crate::{Client, ClientError};

@@ -10,11 +10,12 @@
 use std::error::Error;
 
 use dlc_import::{ImportError, PrepareError, identity};
+use dlc_messages::client::PublishedModel;
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest, SecondModel};
-use dlc_model::postprocess::{self, OutputRequest, RequestError, extras};
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::{ModelOrigin, ModelSlot, OutputKind};
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_model::postprocess;
+use dlc_model::postprocess::{OutputRequest, RequestError, extras};
+use dlc_types::model::{ModelOrigin, ModelSlot, OutputKind};
+use dlc_types::{Digest, ModelName};
 
 use super::stored::ModelContent;
 use super::{IfTaken, ModelCopy, RegistryError, identify, publish, published, read_manifest};

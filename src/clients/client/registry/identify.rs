@@ -2,9 +2,9 @@
 //! model.
 
 use dlc_import::{ImportError, identity};
+use dlc_messages::client::PublishedModel;
 use dlc_model::manifest::{Architecture, Manifest};
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::{ModelIdentity, ModelOrigin, ModelRecord, RecordKind};
+use dlc_types::model::{ModelIdentity, ModelOrigin, ModelRecord, RecordKind};
 
 use crate::{Client, ClientError, transfer};
 

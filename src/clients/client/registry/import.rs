@@ -7,12 +7,13 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use dlc_import::{ImportError, ImportedModel};
+use dlc_messages::client::{PublishedModel, Refusal};
+use dlc_messages::model::Model;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
 use dlc_os::terminal;
-use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::model::{Model, ModelOrigin, OutputKind};
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_types::model::{ModelOrigin, OutputKind};
+use dlc_types::{Digest, ModelName};
 
 use super::stored::ModelContent;
 use super::{IfTaken, publish, published};

@@ -7,14 +7,15 @@
 //! stretches the whole image instead. Its manifest records that, like any other preprocessing.
 
 use dlc_import::ImportError;
+use dlc_messages::client::PublishedModel;
+use dlc_messages::scheduler::JobCommand;
 use dlc_model::linear::LinearHead;
 use dlc_model::manifest::{InputSpec, Manifest, Resize};
-use dlc_model::postprocess::{self, OutputRequest};
+use dlc_model::postprocess;
+use dlc_model::postprocess::OutputRequest;
 use dlc_os::terminal::notice;
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::{ModelOrigin, OutputKind};
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_types::model::{ModelOrigin, OutputKind};
+use dlc_types::{Digest, ModelName};
 
 use super::stored::ModelContent;
 use super::{IMAGENET, IfTaken, RegistryError, saved_linear_probes};

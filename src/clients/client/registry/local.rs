@@ -5,11 +5,11 @@
 
 use std::io::{self, Write};
 
+use dlc_messages::client::{ConnectionRequest, LocalModel, LocalWeights, PublishedModel, Reply};
 use dlc_model::manifest::Manifest;
 use dlc_model::weights::WeightsFile;
-use dlc_protocol::client::{ConnectionRequest, LocalModel, LocalWeights, PublishedModel, Reply};
-use dlc_protocol::model::ModelOrigin;
-use dlc_protocol::types::{FileName, ModelFile, ModelName};
+use dlc_types::model::ModelOrigin;
+use dlc_types::{FileName, ModelFile, ModelName};
 
 use super::stored::ModelContent;
 use super::{IfTaken, RegistryError};

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use dlc_messages::client::{NodeRequest, PublishedModel, Refusal, Reply};
 use dlc_os::terminal;
-use dlc_protocol::client::{NodeRequest, PublishedModel, Refusal, Reply};
-use dlc_protocol::types::{ModelName, NodeId};
+use dlc_types::{ModelName, NodeId};
 
 use crate::{CONNECT_TIMEOUT, Client, ClientError, ask};
 

@@ -7,13 +7,12 @@
 use std::io;
 use std::path::PathBuf;
 
+use dlc_messages::client::PublishedModel;
 use dlc_model::manifest::Manifest;
 use dlc_os::terminal::notice;
 use dlc_os::{atomic_file, links};
-use dlc_protocol::client::PublishedModel;
-use dlc_protocol::model::ModelOrigin;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_types::model::ModelOrigin;
+use dlc_types::{Digest, LocatedBlob, ModelName};
 
 use super::linear_probes::find_embedding_model;
 use super::stored::ModelContent;

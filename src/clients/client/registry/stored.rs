@@ -1,16 +1,15 @@
 //! Stores the manifests and weights of models in SDFS.
 //!
 //! These files are content-addressed, so models with the same weights share them. The cluster
-//! deletes them once nothing needs them: see [`dlc_protocol::model::publication`].
+//! deletes them once nothing needs them: see [`dlc_messages::model::publication`].
 //!
 //! The cluster does not delete the files during their publication, which lasts from the start of
 //! the upload to the registration of the model or job that uses them.
 
+use dlc_messages::client::{LocalWeights, Refusal};
+use dlc_messages::model::publication::PublicationCommand;
 use dlc_model::weights::WeightsFile;
-use dlc_protocol::client::{LocalWeights, Refusal};
-use dlc_protocol::model::publication::PublicationCommand;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{Digest, FileName, ModelFile};
+use dlc_types::{Digest, FileName, LocatedBlob, ModelFile};
 
 use super::local;
 use crate::transfer::Content;

@@ -5,11 +5,11 @@
 
 use dlc_datasets::RecordedModel;
 use dlc_import::identity;
+use dlc_messages::client::{PublishedModel, Refusal};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::OutputRequest;
-use dlc_protocol::client::{PublishedModel, Refusal};
-use dlc_protocol::model::{HubCommit, ModelOrigin, OutputKind};
-use dlc_protocol::types::ModelName;
+use dlc_types::ModelName;
+use dlc_types::model::{HubCommit, ModelOrigin, OutputKind};
 
 use super::{find_by_name, find_pinned, published, read_manifest, saved_linear_probes};
 use crate::{Client, ClientError};

@@ -5,14 +5,14 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dlc_messages::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
+use dlc_messages::sdfs::LocatedVersion;
 use dlc_model::weights::WeightsFile;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::progress;
-use dlc_protocol::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
-use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion};
-use dlc_protocol::types::{FileName, Version};
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, PullSink, Puller};
+use dlc_types::{FileName, LocatedBlob, Version};
 use indicatif::ProgressBar;
 
 use crate::error::{ErrorKind, OperationError};

@@ -16,16 +16,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
+use dlc_messages::CHUNK_MAX;
+use dlc_messages::client::{ConnectionRequest, Refusal, Reply, UploadRequest};
+use dlc_messages::peer::{BlobHeader, TargetAck};
+use dlc_messages::sdfs::LocatedVersion;
 use dlc_model::weights::WeightsFile;
 use dlc_os::progress;
-use dlc_protocol::CHUNK_MAX;
-use dlc_protocol::client::{ConnectionRequest, Refusal, Reply, UploadRequest};
-use dlc_protocol::peer::{BlobHeader, TargetAck};
-use dlc_protocol::sdfs::LocatedVersion;
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Time};
 use dlc_sdfs::upload::{Transfer, Upload, UploadOutput};
 use dlc_transport::Dialer;
 use dlc_transport::push::{BlobSource, PushEvent, PushSink, StreamError, Targets, push};
+use dlc_types::{Blob, BlobId, Digest, FileName, Time};
 use indicatif::ProgressBar;
 
 use crate::error::{ErrorKind, OperationError};
@@ -156,7 +156,7 @@ pub fn put_one(
     versions?.pop().ok_or_else(|| client.unexpected())
 }
 
-/// Uploads up to [`dlc_protocol::client::PUT_FILES_MAX`] files, and returns their new versions.
+/// Uploads up to [`dlc_messages::client::PUT_FILES_MAX`] files, and returns their new versions.
 ///
 /// # Errors
 /// A local file cannot be read or changes during the upload, too few replicas were written, the

@@ -1,7 +1,7 @@
 //! Selects the images and the boxes that a report draws.
 
 use dlc_model::postprocess::detection::{BoxDetail, Detection, Detections};
-use dlc_protocol::results::RowImage;
+use dlc_types::row::RowImage;
 
 use super::annotations::Annotations;
 use super::matching::{AREA_RANGES, Matcher, Rectangle, TrueBox, Verdict, iou_threshold};

@@ -29,7 +29,7 @@ fn evaluate(annotations: &Value, rows: Vec<TestRow>) -> Comparison {
     for (file, boxes) in rows {
         let outcome = match boxes {
             Some(boxes) => detection::row(Detections { width: 400, height: 400, boxes }),
-            None => dlc_protocol::outcome::Outcome::Error("corrupt".into()),
+            None => dlc_types::outcome::Outcome::Error("corrupt".into()),
         };
         let row = Row { index: 0, file, truth: None, kept: None, identity: None, outcome };
         evaluator.add(row.image(), sorted_detections(&row).as_ref());

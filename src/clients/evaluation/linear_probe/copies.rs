@@ -3,7 +3,7 @@
 //! A probe that is evaluated on a copy of a training image only needs to remember that image, so
 //! its accuracy would say nothing about new images.
 
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 
 use super::examples::Example;
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_datasets::Split;
 use dlc_model::manifest::{InvalidLabel, check_label};
 use dlc_os::terminal::counted;
-use dlc_protocol::source::selection::Format;
+use dlc_types::source::selection::Format;
 
 /// Minimum number of training images per class.
 const IMAGES_MIN: u64 = 5;

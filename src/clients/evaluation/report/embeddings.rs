@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use askama::Template;
 use askama::filters::HtmlSafe;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::results::Row;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::job::OutputSpec;
+use dlc_types::row::Row;
 
 use super::page;
 use crate::job::EndedJob;

@@ -85,7 +85,7 @@ fn matrix(evaluation: &Evaluation) -> Vec<MatrixRow<'_>> {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::results::RowImage;
+    use dlc_types::row::RowImage;
 
     use super::*;
     use crate::metrics::{Evaluator, Prediction};

@@ -63,7 +63,7 @@ fn describe_count(figures: &[Figure], mistakes: &[Mistake]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::results::RowImage;
+    use dlc_types::row::RowImage;
 
     use super::*;
     use crate::metrics::Evaluator;

@@ -2,8 +2,8 @@
 
 use askama::Template;
 use dlc_os::terminal::counted;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::source::address::redact;
+use dlc_types::model::OutputKind;
+use dlc_types::source::address::redact;
 
 use super::embeddings::{EmbeddingSections, RandomSample};
 use super::labels::LabelSections;

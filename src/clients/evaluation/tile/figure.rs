@@ -7,7 +7,7 @@ use askama::filters::HtmlSafe;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_model::postprocess::maps::{Area, class_color};
-use dlc_protocol::source::address::redact;
+use dlc_types::source::address::redact;
 
 use super::captions::place_captions;
 use super::{Content, Tile};

@@ -5,7 +5,7 @@
 use dlc_model::postprocess::embedding;
 use dlc_model::vector::{normalize, top_k};
 use dlc_os::terminal::counted;
-use dlc_protocol::results::{Row, RowImage};
+use dlc_types::row::{Row, RowImage};
 use indicatif::HumanCount;
 use ndarray::{Array2, s};
 

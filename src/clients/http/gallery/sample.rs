@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use dlc_client::{Client, ClientError, jobs};
 use dlc_evaluation::tile::{Coverage, NeighborSearch, Palette, Tile};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::results::FileLocation;
-use dlc_protocol::types::{Digest, JobId};
+use dlc_messages::results::FileLocation;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::OutputKind;
+use dlc_types::{Digest, JobId};
 use serde_json::{Value, json};
 
 /// Maximum number of rows that the dashboard's gallery shows at once.

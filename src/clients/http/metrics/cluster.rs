@@ -1,7 +1,7 @@
 //! The metrics of the whole cluster: its files and its jobs.
 
-use dlc_protocol::client::{JobStatus, JobSummary, UnderReplicated};
-use dlc_protocol::metrics::stages::Stage;
+use dlc_messages::client::{JobStatus, JobSummary, UnderReplicated};
+use dlc_types::metrics::stages::Stage;
 
 use super::{declare, gauge};
 

@@ -13,7 +13,7 @@ from ._addresses import redact
 from ._cells import to_cell
 from ._errors import InvalidInputError
 
-# See src/base/protocol/source/format.rs.
+# See src/base/types/source/format.rs.
 _EXTENSION = re.compile(
     r"\.(tar|tgz|tzst|parquet|parq|pq|csv|tsv|jsonl|ndjson|txt)(\.(gz|gzip|zst|zstd))?$", re.I
 )

@@ -24,9 +24,10 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use dlc_os::links::{self, Opening};
-use dlc_protocol::CHUNK_MAX;
-use dlc_protocol::types::{Blob, BlobId, Digest, FileName, Term};
+use dlc_messages::CHUNK_MAX;
+use dlc_os::links;
+use dlc_os::links::Opening;
+use dlc_types::{Blob, BlobId, Digest, FileName, Term};
 use parking_lot::Mutex;
 
 use super::durable::{PRIVATE_MODE, sync_directory};
@@ -458,12 +459,12 @@ fn read_trailer(file: &File, size: u64) -> io::Result<Option<Blob>> {
     if crc32fast::hash(&payload) != crc {
         return Ok(None);
     }
-    let trailer: Option<Blob> = dlc_protocol::decode(&payload).ok();
+    let trailer: Option<Blob> = dlc_types::decode(&payload).ok();
     Ok(trailer.filter(|trailer| trailer.bytes == size - FOOTER_BYTES - length))
 }
 
 fn encode_trailer(trailer: &Blob) -> Vec<u8> {
-    let mut bytes = dlc_protocol::encode(trailer);
+    let mut bytes = dlc_types::encode(trailer);
     let crc = crc32fast::hash(&bytes);
     let length = bytes.len() as u32;
     bytes.extend_from_slice(&crc.to_le_bytes());

@@ -11,11 +11,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use dlc_messages::raft::Payload;
 use dlc_os::file_lock::FileLock;
 use dlc_os::links;
-use dlc_protocol::encoding::stored;
-use dlc_protocol::raft::Payload;
-use dlc_protocol::types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
+use dlc_types::encoding::stored;
+use dlc_types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
 use serde::{Deserialize, Serialize};
 
 use super::durable::replace_file;

@@ -6,9 +6,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::WireError;
-use dlc_protocol::types::{BlobId, NameError, NodeId};
 use dlc_raft::{CORRUPT_LOG_ADVICE, LogGap};
+use dlc_types::{BlobId, DecodeError, NameError, NodeId};
 
 /// A failed operation on the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -189,7 +188,7 @@ pub enum LogDamage {
     RecordLength,
     /// A record cannot be decoded.
     #[error(transparent)]
-    Record(#[from] WireError),
+    Record(#[from] DecodeError),
     /// A frame's entries do not continue the log.
     #[error(transparent)]
     Gap(LogGap),

@@ -19,10 +19,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_os::links::{self, Opening};
-use dlc_protocol::raft::{Entry, HardState};
-use dlc_protocol::types::Index;
+use dlc_messages::raft::{Entry, HardState};
+use dlc_os::links;
+use dlc_os::links::Opening;
 use dlc_raft::{LogWrite, PersistentState, Snapshot};
+use dlc_types::Index;
 use rustix::fs::{FallocateFlags, fallocate};
 use serde::{Deserialize, Serialize};
 
@@ -249,7 +250,7 @@ fn encode_frame(write: &LogWrite, offset: u64) -> Option<Vec<u8>> {
         .chain(write.commit.map(Record::Commit));
     let mut frame = vec![0; FRAME_HEADER_BYTES];
     for record in records {
-        let bytes = dlc_protocol::encode(&record);
+        let bytes = dlc_types::encode(&record);
         frame.extend((bytes.len() as u32).to_le_bytes());
         frame.extend(bytes);
     }
@@ -278,7 +279,7 @@ fn decode_write(mut payload: &[u8]) -> Result<LogWrite, LogDamage> {
             .split_at_checked(u32::from_le_bytes(*length) as usize)
             .ok_or(LogDamage::RecordLength)?;
         payload = rest;
-        match dlc_protocol::decode_large(record)? {
+        match dlc_types::decode_large(record)? {
             Record::Snapshot(snapshot) => write.snapshot = Some(snapshot),
             Record::HardState(state) => write.hard_state = Some(state),
             Record::Truncate(index) => write.truncate_from = Some(index),

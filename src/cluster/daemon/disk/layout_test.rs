@@ -1,13 +1,14 @@
 //! Detects changes to the types that are serialized in a data directory or in a part.
 
+use dlc_messages::log::LogCommand;
+use dlc_messages::results::ResultSummary;
 use dlc_node::state::ReplicatedState;
-use dlc_protocol::encoding::stored::{Stored, VERSION};
-use dlc_protocol::log::LogCommand;
-use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::source::listing::ListedFile;
-use dlc_protocol::types::Blob;
 use dlc_rows::Value;
 use dlc_tables::part::{PartIndex, StoredIndex};
+use dlc_types::Blob;
+use dlc_types::encoding::stored::{Stored, VERSION};
+use dlc_types::row::Row;
+use dlc_types::source::listing::ListedFile;
 use test_fixtures::layout::Layout;
 
 use super::journal::Record;

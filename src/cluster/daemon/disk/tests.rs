@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::raft::{Entry, Payload};
-use dlc_protocol::types::{
+use dlc_messages::raft::{Entry, Payload};
+use dlc_raft::{LogWrite, Snapshot};
+use dlc_types::{
     BlobId, ClusterId, Digest, FileName, Identity, Incarnation, Index, NodeId, StorageId, Term,
 };
-use dlc_raft::{LogWrite, Snapshot};
 use tempfile::TempDir;
 use test_support::Disk;
 

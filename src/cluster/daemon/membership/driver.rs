@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_membership::{Membership, Output, Stats};
+use dlc_messages::Counter;
+use dlc_messages::membership::{Datagram, JoinRefusal};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::Counter;
-use dlc_protocol::membership::{Datagram, JoinRefusal};
-use dlc_protocol::types::{Time, View};
+use dlc_types::{Time, View};
 
 use super::ping::{MembershipHandler, Step};
 use crate::channels::{send_latest, send_queued};

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use crossbeam_channel::bounded;
 use dlc_membership::Introducer;
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::membership::{Datagram, MembershipReply, WaitReason};
-use dlc_protocol::peer::Purpose;
-use dlc_protocol::types::{NodeId, ServerId, StorageId, Time};
-use dlc_protocol::{Counter, WireError};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::membership::{Datagram, MembershipReply, WaitReason};
+use dlc_messages::peer::Purpose;
+use dlc_messages::{Counter, WireError};
 use dlc_transport::BoundSockets;
 use dlc_transport::secure::{DatagramSessions, Keyring};
+use dlc_types::{NodeId, ServerId, StorageId, Time};
 
 use super::ping::{MembershipHandler, PingThread, Step};
 use crate::keys::start_key_reloader;

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError};
 use dlc_membership::ExchangeError;
-use dlc_protocol::membership::Datagram;
-use dlc_protocol::types::Time;
-use dlc_protocol::{Counter, DATAGRAM_MAX, WireError, decode_datagram, encode_datagram};
+use dlc_messages::membership::Datagram;
+use dlc_messages::{Counter, DATAGRAM_MAX, WireError, decode_datagram, encode_datagram};
 use dlc_transport::canonical;
 use dlc_transport::secure::{DatagramSessions, OpenOutcome};
+use dlc_types::Time;
 
 use crate::ping_handle::{Exchange, PingCommand};
 use crate::shared::Shared;

@@ -19,13 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dlc_messages::client::{NodeRequest, Reply};
+use dlc_messages::peer::{BlobRequest, Purpose};
+use dlc_messages::{CHUNK_MAX, WireError, send_message, write_chunk};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::client::{NodeRequest, Reply};
-use dlc_protocol::peer::{BlobRequest, Purpose};
-use dlc_protocol::types::{Rng, Time};
-use dlc_protocol::{CHUNK_MAX, WireError, send_message, write_chunk};
 use dlc_transport::dial;
 use dlc_transport::secure::Channel;
+use dlc_types::{Rng, Time};
 use socket2::SockRef;
 
 use crate::disk::BlobStore;

@@ -7,10 +7,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::membership::{MembershipReply, MembershipRequest};
-use dlc_protocol::peer::{Hello, Purpose};
-use dlc_protocol::{Counter, PROTOCOL_VERSION, WireError, read_message, send_message};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::membership::{MembershipReply, MembershipRequest};
+use dlc_messages::peer::{Hello, Purpose};
+use dlc_messages::{Counter, PROTOCOL_VERSION, WireError, read_message, send_message};
 use dlc_transport::secure::Channel;
 use dlc_transport::{canonical, set_tcp_options};
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use dlc_membership::ExchangeError;
-use dlc_protocol::membership::{MembershipReply, MembershipRequest, WaitReason};
-use dlc_protocol::peer::Purpose;
-use dlc_protocol::types::Time;
-use dlc_protocol::{DATAGRAM_MAX, WireError, read_message, send_message};
+use dlc_messages::membership::{MembershipReply, MembershipRequest, WaitReason};
+use dlc_messages::peer::Purpose;
+use dlc_messages::{DATAGRAM_MAX, WireError, read_message, send_message};
 use dlc_transport::secure::{DatagramSessions, Keyring, OpenOutcome};
 use dlc_transport::{connect_udp, dial};
+use dlc_types::Time;
 
 use crate::ping_handle::{Exchange, PingCommand, PingHandle};
 use crate::system::random_bytes;

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
+use dlc_messages::peer::{PeerMessage, Purpose};
+use dlc_messages::{Counter, WireError, frame_size, write_message};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::peer::{PeerMessage, Purpose};
-use dlc_protocol::types::{ClusterId, ServerId};
-use dlc_protocol::{Counter, WireError, frame_size, write_message};
 use dlc_transport::dial;
 use dlc_transport::secure::Channel;
+use dlc_types::{ClusterId, ServerId};
 
 use crate::ping_handle::{PingCommand, PingHandle};
 use crate::shared::Shared;

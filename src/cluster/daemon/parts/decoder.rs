@@ -5,13 +5,13 @@ use std::io;
 use std::time::Duration;
 
 use dlc_model::postprocess;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::results::Row;
-use dlc_protocol::{decode_large, encode};
 use dlc_sandbox::{
     Hardware, OnDemandSandbox, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after,
     limit_memory,
 };
+use dlc_types::job::OutputSpec;
+use dlc_types::row::Row;
+use dlc_types::{decode_large, encode};
 use serde::{Deserialize, Serialize};
 
 /// The command-line argument that makes a sandbox process serve as this Parquet decoder.

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use dlc_model::postprocess::{self, embedding};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::results::Row;
+use dlc_model::postprocess;
+use dlc_model::postprocess::embedding;
 use dlc_rows::TableWriter;
 use dlc_tables::{Cause, Encoder, TableLayout};
+use dlc_types::job::OutputSpec;
+use dlc_types::row::Row;
 
 use super::cancellation::Cancellation;
 

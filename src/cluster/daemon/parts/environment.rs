@@ -1,12 +1,12 @@
 //! Provides the I/O of [`dlc_tables::Writer`]: access to the destination, reads from SDFS, and
 //! Parquet encoding and decoding.
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::results::Row;
-use dlc_protocol::sdfs::LocatedBlob;
 use dlc_storage::Writable;
 use dlc_tables::part::PART_BYTES_MAX;
 use dlc_tables::{Cause, Encoder, Environment, Storage, Task};
+use dlc_types::LocatedBlob;
+use dlc_types::job::OutputSpec;
+use dlc_types::row::Row;
 use parking_lot::Mutex;
 
 use super::decoder;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use dlc_node::io::NodeEvent;
-use dlc_protocol::parts::{
-    AccessFault, Inspection, InspectionRequest, PlacedMarker, Sight, WriterActivity, WriterStatus,
-};
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::types::Time;
 use dlc_storage::Writable;
 use dlc_tables::{Goal, StorageError, WriterOrders, WriterReport};
+use dlc_types::Time;
+use dlc_types::parts::{
+    AccessFault, Inspection, InspectionRequest, PlacedMarker, Sight, WriterActivity, WriterStatus,
+};
+use dlc_types::source::address::is_in_bucket;
 
 /// How often a node tries to remove a marker. A marker that stays disturbs no reader.
 const REMOVAL_ATTEMPTS: u32 = 5;

@@ -8,12 +8,11 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_node::io::{JobFileUpload, NodeEvent};
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::source::listing::ListedFile;
-use dlc_protocol::types::{Blob, Digest, JobId};
 use dlc_scheduler::leader::JobFileContent;
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::source::listing::ListedFile;
+use dlc_types::{Blob, Digest, JobId, LocatedBlob, UploadedFile};
 
 use super::encoder::PartEncoder;
 use super::uploader::Uploader;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::LabelSet;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::sdfs::LocatedBlob;
+use dlc_types::LocatedBlob;
+use dlc_types::job::OutputSpec;
 
 use crate::storage::reader::{ReadError, ReplicaReader, read_local};
 

@@ -11,14 +11,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 
 use crossbeam_channel::Sender;
+use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::results::{LoggedPart, PartKind, Row};
-use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget, StagingArea};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::JobId;
 use dlc_storage::Writable;
 use dlc_tables::part::encode_part;
 use dlc_tables::{Staging, StagingError};
+use dlc_types::parts::{PartKind, StagingArea};
+use dlc_types::row::Row;
+use dlc_types::{JobId, UploadedFile};
 
 use super::cancellation::Cancellation;
 use super::encoder::PartEncoder;
@@ -132,7 +133,8 @@ impl PartThread {
         content: Vec<u8>,
     ) -> Result<(UploadedFile, PartKind), StagingError> {
         let storage = self.writable.destination(&area.root)?;
-        let mut staging = Staging::new(&self.order, area.clone(), content);
+        let mut staging =
+            Staging::new(self.order.id, self.order.name.clone(), area.clone(), content);
         loop {
             if let Some(staged) = staging.step(&*storage)? {
                 return Ok(staged);

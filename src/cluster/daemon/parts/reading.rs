@@ -1,11 +1,11 @@
-//! Serves the [parts](dlc_protocol::parts) of a table to clients, which may lack the mount or the
+//! Serves the [parts](dlc_types::parts) of a table to clients, which may lack the mount or the
 //! credentials for the destination.
 
-use dlc_protocol::client::{PART_CHUNK_MAX, Refusal, Reply};
-use dlc_protocol::parts::{DestinationFile, PartName};
-use dlc_protocol::source::listing::ByteRange;
+use dlc_messages::client::{PART_CHUNK_MAX, Refusal, Reply};
 use dlc_storage::Writable;
 use dlc_tables::{StorageError, list_parts, recorded_commits};
+use dlc_types::parts::{DestinationFile, PartName};
+use dlc_types::source::listing::ByteRange;
 
 /// Lists the parts of the table in the directory `root`. May block.
 pub(crate) fn list(writable: &Writable, root: &str) -> Reply {

@@ -4,15 +4,15 @@
 
 use std::sync::Arc;
 
-use dlc_model::postprocess::classification::{self};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::metrics::accuracy::{Accuracy, ClassSample};
-use dlc_protocol::peer::BlobHeader;
-use dlc_protocol::results::Row;
-use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
-use dlc_protocol::types::{Blob, Digest, FileName};
+use dlc_messages::peer::BlobHeader;
+use dlc_messages::sdfs::Placement;
+use dlc_model::postprocess::classification;
 use dlc_transport::Dialer;
 use dlc_transport::push::{BlobSource, PushSink, StreamError, Targets, push};
+use dlc_types::job::OutputSpec;
+use dlc_types::metrics::accuracy::{Accuracy, ClassSample};
+use dlc_types::row::Row;
+use dlc_types::{Blob, Digest, FileName, LocatedBlob, UploadedFile};
 
 use super::labels::read_labels;
 use crate::storage::reader::ReplicaReader;

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::parts::{WriterActivity, WriterStatus};
-use dlc_protocol::types::JobId;
 use dlc_storage::Writable;
 use dlc_tables::{Cause, Goal, Writer, WriterOrders, WriterReport};
+use dlc_types::JobId;
+use dlc_types::parts::{WriterActivity, WriterStatus};
 
 use super::cancellation::Cancellation;
 use super::encoder::PartEncoder;

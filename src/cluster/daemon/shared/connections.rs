@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 
-use dlc_protocol::peer::Purpose;
+use dlc_messages::peer::Purpose;
 use dlc_transport::secure::{Key, Keyring};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 /// A node still counts as busy for this long after a batch, because another usually follows.
 const BATCH_GAP: Duration = Duration::from_secs(1);

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use dlc_messages::scheduler::leases::InputRef;
+use dlc_messages::scheduler::task::{Task, TaskInput};
 use dlc_predictor::decoder::Prepared;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::leases::InputRef;
-use dlc_protocol::scheduler::task::{Task, TaskInput};
-use dlc_protocol::types::{JobId, Time};
+use dlc_types::job::OutputSpec;
+use dlc_types::model::ModelKey;
+use dlc_types::{JobId, Time};
 use parking_lot::Mutex;
 
 /// How long an image with unprocessed tiles or crops stays in memory. The next task normally

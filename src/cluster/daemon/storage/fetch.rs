@@ -1,4 +1,4 @@
-//! The `fetch-N` threads: replicate [blobs](dlc_protocol::types::Blob) from other nodes to the
+//! The `fetch-N` threads: replicate [blobs](dlc_types::Blob) from other nodes to the
 //! local disk.
 //!
 //! There are two pools. One repairs under-replicated files, and is throttled while this node runs
@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{Blob, Time};
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullSink, Puller};
+use dlc_types::{Blob, LocatedBlob, Time};
 
 use super::throttle::Throttle;
 use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};

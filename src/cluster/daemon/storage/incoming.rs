@@ -1,4 +1,4 @@
-//! Receives an upload: writes its [blobs](dlc_protocol::types::Blob) to disk and verifies them
+//! Receives an upload: writes its [blobs](dlc_types::Blob) to disk and verifies them
 //! against the sender's digests.
 //!
 //! The blobs can be read while they arrive, so that forwarding to other nodes is pipelined.
@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::peer::BlobHeader;
-use dlc_protocol::types::{BlobId, Digest};
-use dlc_protocol::{CHUNK_MAX, Frame, WireError, read_frame_into, read_message};
+use dlc_messages::client::Refusal;
+use dlc_messages::peer::BlobHeader;
+use dlc_messages::{CHUNK_MAX, Frame, WireError, read_frame_into, read_message};
 use dlc_transport::push::{BlobSource, PushSink, StreamError};
 use dlc_transport::secure::Channel;
+use dlc_types::{BlobId, Digest};
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::{BlobBatch, BlobStore, BlobWriter, DiskError};

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use dlc_model::onnx::FILE_BYTES_MAX;
 use dlc_model::weights::{WeightsCache, WeightsFile};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::types::{Blob, Time};
 use dlc_transport::Dialer;
 use dlc_transport::pull::{PullError, Puller};
+use dlc_types::{Blob, LocatedBlob, Time};
 
 use super::scrub::Scrubber;
 use crate::disk::DiskError;

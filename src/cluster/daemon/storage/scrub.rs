@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use dlc_protocol::client::{BLOB_SHARDS, NodeRequest, Reply, ShardReplicas};
-use dlc_protocol::types::{BlobId, Time};
-use dlc_protocol::{CHUNK_MAX, Counter};
+use dlc_messages::client::{BLOB_SHARDS, NodeRequest, Reply, ShardReplicas};
+use dlc_messages::{CHUNK_MAX, Counter};
+use dlc_types::{BlobId, Time};
 
 use crate::disk::{BlobStore, DiskError};
 use crate::driver_request::{DriverRequest, call_driver};

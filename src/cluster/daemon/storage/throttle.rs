@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 use crate::shared::Shared;
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::types::{BlobId, ClusterId, DiskState, Incarnation};
 use dlc_raft::LogWrite;
+use dlc_types::{BlobId, ClusterId, DiskState, Incarnation};
 
 use crate::disk::{BlobStore, DataDirectory, DiskError, Journal};
 use crate::ping_handle::{PingCommand, PingHandle};

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dlc_endpoint::{Caller, FinishedCall, Image};
+use dlc_messages::scheduler::AssignmentId;
+use dlc_messages::scheduler::task::{Task, TaskResult};
 use dlc_os::compute_threads;
 use dlc_predictor::Feed;
 use dlc_predictor::decoder::Prepared;
-use dlc_protocol::metrics::stages::Stage;
-use dlc_protocol::scheduler::AssignmentId;
-use dlc_protocol::scheduler::task::{Task, TaskResult};
+use dlc_types::metrics::stages::Stage;
 use parking_lot::Mutex;
 
 /// The work of one task. Its decoded images arrive through [`CallPass::feed`].

@@ -18,13 +18,14 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_datasets::Source;
+use dlc_messages::scheduler::listing::SharedFile;
+use dlc_messages::scheduler::task::EncodedImage;
 use dlc_os::compute_threads;
 use dlc_predictor::decoder;
 use dlc_predictor::decoder::{DecodeSpec, Decoded};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::task::EncodedImage;
-use dlc_protocol::source::listing::{Locator, SharedFile};
 use dlc_storage::{Body, IoThreads, Operation, RootError, Shares, SourceError};
+use dlc_types::outcome::Outcome;
+use dlc_types::source::listing::Locator;
 
 use super::inputs::{InputKey, SharedInput, check_file_size, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};

@@ -8,17 +8,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dlc_messages::Counter;
+use dlc_messages::scheduler::AssignmentId;
+use dlc_messages::scheduler::held::TASK_ROW_BYTES_MAX;
+use dlc_messages::scheduler::task::TaskResult;
 use dlc_node::io::NodeEvent;
 use dlc_os::priority::Priority;
 use dlc_os::small_lru::SmallLru;
 use dlc_predictor::{Feed, Pass, PassResult, PrecisionChecks, Quarantine, RowSize};
-use dlc_protocol::Counter;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::model::precision::ArithmeticChoice;
-use dlc_protocol::scheduler::AssignmentId;
-use dlc_protocol::scheduler::held::TASK_ROW_BYTES_MAX;
-use dlc_protocol::scheduler::task::TaskResult;
-use dlc_protocol::types::{JobId, Time};
+use dlc_types::model::ModelKey;
+use dlc_types::model::precision::ArithmeticChoice;
+use dlc_types::{JobId, Time};
 use parking_lot::Mutex;
 
 use super::calls::{CallPass, CallResult};

@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_image::{FILE_BYTES_MAX, check_memory};
+use dlc_messages::scheduler::leases::InputRef;
+use dlc_messages::scheduler::listing::SharedFile;
+use dlc_messages::scheduler::task::{EncodedImage, TaskInput};
 use dlc_os::compute_threads;
-use dlc_predictor::decoder::{self, DecodeSpec, Decoded};
-use dlc_protocol::job::Decoding;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::leases::InputRef;
-use dlc_protocol::scheduler::task::{EncodedImage, TaskInput};
-use dlc_protocol::sdfs::LocatedBlob;
-use dlc_protocol::source::listing::SharedFile;
-use dlc_protocol::types::{BlobId, Digest, Member, NodeId};
+use dlc_predictor::decoder;
+use dlc_predictor::decoder::{DecodeSpec, Decoded};
+use dlc_types::job::Decoding;
+use dlc_types::model::ModelKey;
+use dlc_types::outcome::Outcome;
+use dlc_types::{BlobId, Digest, LocatedBlob, Member, NodeId};
 
 use crate::storage::reader::{ReplicaReader, read_local};
 

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use dlc_messages::scheduler::task::Task;
 use dlc_model::postprocess::classification::LabelSet;
-use dlc_protocol::scheduler::task::Task;
-use dlc_protocol::types::{BlobId, FileName};
+use dlc_types::{BlobId, FileName};
 
 use crate::storage::reader::{ReadError, ReplicaReader};
 

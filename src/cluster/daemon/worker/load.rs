@@ -10,17 +10,19 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender};
 use dlc_endpoint::{Caller, Endpoints};
 use dlc_image::InputSpec;
+use dlc_messages::model::ModelFiles;
+use dlc_messages::scheduler::DeviceName;
 use dlc_model::backend::{BackendError, BackendLoader, WeightsError};
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_node::io::NodeEvent;
 use dlc_predictor::LoadedModel;
 use dlc_predictor::decoder::DecodeSpec;
-use dlc_protocol::job::Decoding;
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::model::{ModelFiles, ModelKey};
-use dlc_protocol::scheduler::{DeviceName, LoadFailure};
-use dlc_protocol::types::Time;
+use dlc_types::Time;
+use dlc_types::failure::LoadFailure;
+use dlc_types::job::Decoding;
+use dlc_types::model::ModelKey;
+use dlc_types::model::precision::Precision;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
@@ -210,7 +212,7 @@ impl LoadThread {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::types::Digest;
+    use dlc_types::Digest;
 
     use super::*;
     use crate::tests::{BrightnessBackend, manifest};

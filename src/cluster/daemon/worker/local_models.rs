@@ -9,12 +9,13 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use dlc_messages::CHUNK_MAX;
+use dlc_messages::client::{LocalModel, LocalWeights, Refusal, Reply};
 use dlc_model::manifest::{Manifest, ManifestError};
 use dlc_model::weights::WeightsFile;
-use dlc_os::fetch::{self, Component, Fetch};
-use dlc_protocol::CHUNK_MAX;
-use dlc_protocol::client::{LocalModel, LocalWeights, Refusal, Reply};
-use dlc_protocol::types::{Blob, Digest, ModelFile, ModelName};
+use dlc_os::fetch;
+use dlc_os::fetch::{Component, Fetch};
+use dlc_types::{Blob, Digest, ModelFile, ModelName};
 
 /// Why a model in the `--models` directory cannot be uploaded to the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -161,7 +162,7 @@ fn check_files(path: &Path) -> Result<(), LocalModelError> {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::types::{BlobId, FileName, Term};
+    use dlc_types::{BlobId, FileName, Term};
 
     use super::*;
 

@@ -5,10 +5,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use dlc_messages::scheduler::task::Task;
 use dlc_predictor::Lookahead;
 use dlc_predictor::decoder::Prepared;
-use dlc_protocol::scheduler::task::Task;
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 use super::inputs::{InputKey, LocatedInput, Preparation, batch_length};
 
@@ -129,12 +129,12 @@ impl Prefetcher {
 #[cfg(test)]
 mod tests {
     use dlc_image::InputSpec;
-    use dlc_protocol::job::Decoding;
-    use dlc_protocol::model::ModelKey;
-    use dlc_protocol::scheduler::AssignmentId;
-    use dlc_protocol::scheduler::leases::InputRef;
-    use dlc_protocol::scheduler::task::{Prefetch, TaskInput};
-    use dlc_protocol::types::{Blob, Digest, JobId, Term};
+    use dlc_messages::scheduler::AssignmentId;
+    use dlc_messages::scheduler::leases::InputRef;
+    use dlc_messages::scheduler::task::{Prefetch, TaskInput};
+    use dlc_types::job::Decoding;
+    use dlc_types::model::ModelKey;
+    use dlc_types::{Blob, Digest, JobId, Term};
 
     use super::*;
     use crate::worker::inputs::{BATCH_INPUTS_MAX, InputId};

@@ -17,13 +17,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
+use dlc_messages::scheduler::task::{Task, TaskInput, TaskResult};
 use dlc_model::postprocess::StopSignal;
 use dlc_node::io::NodeEvent;
 use dlc_predictor::decoder::DecodeSpec;
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::task::{Task, TaskInput, TaskResult};
-use dlc_protocol::types::{Member, NodeId, Time};
+use dlc_types::outcome::Outcome;
+use dlc_types::{Member, NodeId, Time};
 
 use super::calls::CallPass;
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};

@@ -13,14 +13,15 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dlc_datasets::{Decompressors, Listing, ReadAhead, ShardPage, Source, list_shard, witnesses};
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::task::{EncodedImage, Listed};
 use dlc_node::io::NodeEvent;
-use dlc_protocol::scheduler::downloads::DownloadOrder;
-use dlc_protocol::scheduler::task::{EncodedImage, Listed};
-use dlc_protocol::source::listing;
-use dlc_protocol::source::listing::{Access, Cursor, CursorId, ListRequest, ListedPage, Witness};
-use dlc_protocol::source::selection::{Selection, UPLOADED_BYTES_MAX};
-use dlc_protocol::types::{Digest, JobId};
 use dlc_storage::{Downloader, Operation, RootError, RootId, Shares, Store, revise_entries};
+use dlc_types::downloads::DownloadOrder;
+use dlc_types::source::listing;
+use dlc_types::source::listing::{Access, Cursor, CursorId, ListedPage, Witness};
+use dlc_types::source::selection::{Selection, UPLOADED_BYTES_MAX};
+use dlc_types::{Digest, JobId};
 use parking_lot::Mutex;
 
 use crate::storage::reader::{ReadError, ReplicaReader};

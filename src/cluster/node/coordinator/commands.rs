@@ -7,22 +7,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest};
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::job::{JobSpec, SourceSpec};
-use dlc_protocol::log::Change;
-use dlc_protocol::model::publication::{PUBLICATION_FILES_MAX, PublicationCommand};
-use dlc_protocol::peer::{ForwardId, PeerMessage};
-use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::source::address::normalize_root;
-use dlc_protocol::source::datasets::DatasetCommand;
-use dlc_protocol::source::selection::split_root;
-use dlc_protocol::types::{BlobId, FileName, FileRole, Index, RequestId};
-use dlc_protocol::{FRAME_MAX, failpoints};
+use dlc_messages::FRAME_MAX;
+use dlc_messages::client::{PUT_FILES_MAX, ReadRequest, Refusal, Reply, Request, UploadRequest};
+use dlc_messages::datasets::DatasetCommand;
+use dlc_messages::log::Change;
+use dlc_messages::model::publication::{PUBLICATION_FILES_MAX, PublicationCommand};
+use dlc_messages::peer::{ForwardId, PeerMessage};
+use dlc_messages::scheduler::{JobCommand, JobControl};
+use dlc_messages::sdfs::CatalogCommand;
 use dlc_raft::ReadId;
 use dlc_scheduler::state::{BATCH_MAX, WEIGHT_MAX};
 use dlc_sdfs::Candidates;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::job::{JobSpec, SourceSpec};
+use dlc_types::source::address::normalize_root;
+use dlc_types::source::selection::split_root;
+use dlc_types::{BlobId, FileName, FileRole, Index, RequestId, UploadedFile, failpoints};
 
 use super::{CommitOwner, Coordinator};
 use crate::context::Context;
@@ -379,11 +379,11 @@ fn propose_change(ctx: &mut Context, id: RequestId, mut change: Change) {
 /// stop every node. Clients inside a node's process bypass the checks of the wire format.
 fn check_encoding(change: &Change) -> Result<(), Refusal> {
     check_file_count(change.uploads().len(), PUT_FILES_MAX)?;
-    let bytes = dlc_protocol::encode(change);
+    let bytes = dlc_types::encode(change);
     if bytes.len() > CHANGE_BYTES_MAX {
         return Err(Refusal::ChangeTooLarge { bytes: bytes.len(), limit: CHANGE_BYTES_MAX });
     }
-    let decoded = dlc_protocol::decode::<Change>(&bytes);
+    let decoded = dlc_types::decode::<Change>(&bytes);
     decoded.map(drop).map_err(|error| Refusal::Undecodable(error.to_string()))
 }
 

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::model::publication::PublicationCommand;
-use dlc_protocol::source::datasets::{DatasetCommand, TEMPORARY_TTL};
-use dlc_protocol::types::{FileName, RequestId, Time};
+use dlc_messages::datasets::{DatasetCommand, TEMPORARY_TTL};
+use dlc_messages::model::publication::PublicationCommand;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{FileName, RequestId, Time, failpoints};
 
 use crate::context::Context;
 

@@ -1,4 +1,4 @@
-//! Stores and loads the files of jobs for the scheduler: pages, the [parts](dlc_protocol::parts)
+//! Stores and loads the files of jobs for the scheduler: pages, the [parts](dlc_types::parts)
 //! with logged rows, and `JOB.csv`.
 //!
 //! The coordinator's node uploads a file as a client would, and the file is fully replicated like
@@ -9,19 +9,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::failpoints;
-use dlc_protocol::failpoints::Failpoint;
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::parts::{InspectionReply, LookupReply};
-use dlc_protocol::peer::ForwardId;
-use dlc_protocol::scheduler::splits::ReadReply;
-use dlc_protocol::sdfs::{LocatedBlob, Placement, UploadedFile};
-use dlc_protocol::source::listing::{ListRequest, ListedFile, ListedPage};
-use dlc_protocol::types::{BlobId, FileName, Index, JobId, NodeId, ServerId};
+use dlc_messages::client::Refusal;
+use dlc_messages::peer::ForwardId;
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::splits::ReadReply;
+use dlc_messages::scheduler::writer::{InspectionReply, LookupReply};
+use dlc_messages::sdfs::Placement;
 use dlc_scheduler::leader::JobFile;
 use dlc_scheduler::state::Job;
 use dlc_sdfs::Candidates;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::source::listing::{ListedFile, ListedPage};
+use dlc_types::{
+    BlobId, FileName, Index, JobId, LocatedBlob, NodeId, ServerId, UploadedFile, failpoints,
+};
 
 use super::{CommitOwner, Coordinator};
 use crate::context::Context;

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::sdfs::LocatedBlob;
 use dlc_sdfs::Candidates;
+use dlc_types::LocatedBlob;
 
 use super::Coordinator;
 use crate::context::Context;

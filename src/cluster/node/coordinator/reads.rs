@@ -4,24 +4,25 @@
 
 use std::net::SocketAddr;
 
-use dlc_protocol::client::{
+use dlc_messages::client::{
     JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
-use dlc_protocol::log::Change;
-use dlc_protocol::results::{RowSpan, stored_parts_prefix};
-use dlc_protocol::scheduler::{JobCommand, LoadFailure};
-use dlc_protocol::sdfs::{LocatedBlob, LocatedVersion, UploadedFile};
-use dlc_protocol::source::address::is_below;
-use dlc_protocol::source::datasets::{DatasetFile, DatasetPage};
-use dlc_protocol::source::omissions::Omissions;
-use dlc_protocol::source::patterns::{Pattern, PatternError};
-use dlc_protocol::source::selection::split_root;
-use dlc_protocol::types::{DiskState, FileName, JobId};
+use dlc_messages::datasets::{DatasetFile, DatasetPage};
+use dlc_messages::log::Change;
+use dlc_messages::results::{RowSpan, stored_parts_prefix};
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::sdfs::LocatedVersion;
 use dlc_scheduler::state::Job;
 use dlc_sdfs::catalog::VersionRecord;
 use dlc_sdfs::datasets::Dataset;
 use dlc_sdfs::planner::{Shortage, desired_replicas};
+use dlc_types::failure::LoadFailure;
+use dlc_types::source::address::is_below;
+use dlc_types::source::omissions::Omissions;
+use dlc_types::source::patterns::{Pattern, PatternError};
+use dlc_types::source::selection::split_root;
+use dlc_types::{DiskState, FileName, JobId, LocatedBlob, UploadedFile};
 
 use super::Coordinator;
 use crate::context::Context;

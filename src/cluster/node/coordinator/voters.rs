@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use dlc_protocol::types::ServerId;
+use dlc_types::ServerId;
 
 const VOTERS_MAX: usize = 7;
 

@@ -1,5 +1,5 @@
 //! Carries out the scheduler's requests for [parts that workers
-//! write](dlc_protocol::scheduler::held).
+//! write](dlc_messages::scheduler::held).
 //!
 //! The coordinator retransmits the order until the worker reports the part. A part in SDFS then
 //! gets its missing replicas. One log entry commits the part. If a takeover interrupts this, the
@@ -7,14 +7,13 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::results::{LoggedPart, RowSpan};
-use dlc_protocol::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
-use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::types::{BlobId, Index, JobId, NodeId, Time};
+use dlc_messages::client::Refusal;
+use dlc_messages::results::{LoggedPart, RowSpan};
+use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
+use dlc_messages::scheduler::{JobCommand, SchedulerMessage};
 use dlc_scheduler::Retransmitter;
 use dlc_scheduler::leader::PartRequest;
+use dlc_types::{BlobId, Index, JobId, NodeId, Time, UploadedFile};
 
 use super::{CommitOwner, Coordinator, send_to_worker};
 use crate::context::Context;

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::model::publication::PublicationCommand;
-use dlc_protocol::model::{FileRef, Model};
-use dlc_protocol::scheduler::{JobCommand, JobControl};
-use dlc_protocol::sdfs::{CatalogCommand, UploadedFile};
-use dlc_protocol::types::{ClusterId, Digest, FileName, RequestId, WallTime};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::model::Model;
+use dlc_messages::model::publication::PublicationCommand;
+use dlc_messages::scheduler::{JobCommand, JobControl};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::job::JobSpec;
+use dlc_types::model::FileRef;
+use dlc_types::{ClusterId, Digest, FileName, RequestId, UploadedFile, WallTime};
 use test_fixtures::{model, model_name, name, upload};
 
 use super::{Cluster, SETTLE_TIME, put_begin};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::types::{Index, ServerId};
+use dlc_types::{Index, ServerId};
 
 use crate::tests::harness::{Cluster, ms, server};
 use crate::{Payload, Role};

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::types::{Index, NodeId, Rng, ServerId, StorageId, Term, Time};
+use dlc_types::{Index, NodeId, Rng, ServerId, StorageId, Term, Time};
 
 use crate::quorum::{majority, replicas_needed};
 use crate::{
@@ -38,7 +38,7 @@ fn slot_of(server: &ServerId) -> usize {
 fn state_after(committed: &[(Entry, Term)], index: Index) -> Arc<[u8]> {
     let mut hasher = blake3::Hasher::new();
     for (entry, _) in &committed[..index.0 as usize] {
-        hasher.update(&dlc_protocol::encode(entry));
+        hasher.update(&dlc_types::encode(entry));
     }
     let mut state = vec![0; hasher.clone().finalize().as_bytes()[0] as usize];
     hasher.finalize_xof().fill(&mut state);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::types::ServerId;
+use dlc_types::ServerId;
 
 use super::harness::{Cluster, Conditions, ms, server};
 use crate::{Config, Entry, Payload, Role};
@@ -258,8 +258,8 @@ fn pause_of_all_servers_does_not_depose_the_leader() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn failpoints_are_caught() {
-    use dlc_protocol::failpoints;
-    use dlc_protocol::failpoints::Failpoint;
+    use dlc_types::failpoints;
+    use dlc_types::failpoints::Failpoint;
     for failpoint in [
         Failpoint::AckBeforeFsync,
         Failpoint::VoteTwice,

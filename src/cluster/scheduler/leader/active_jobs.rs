@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
-use dlc_protocol::types::{JobId, NodeId, Term, Time};
+use dlc_types::{JobId, NodeId, Term, Time};
 
 use super::agenda::Change;
 use super::fairness::{FairShare, Standing};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 /// The pause between two reconciliations is the number of jobs and nodes divided by this value, in
 /// milliseconds. In a large cluster, one reconciliation per event would delay the tasks.

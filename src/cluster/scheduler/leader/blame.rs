@@ -14,8 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::types::{NodeId, Time};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{NodeId, Time, failpoints};
 
 use super::readers::Readers;
 use crate::state::Job;

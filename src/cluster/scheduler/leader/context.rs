@@ -1,6 +1,6 @@
 //! What the parts of a job see while they plan.
 
-use dlc_protocol::types::{BlobId, NodeId, Time};
+use dlc_types::{BlobId, NodeId, Time};
 
 use super::nodes::Nodes;
 use super::outbox::Outbox;

@@ -18,14 +18,14 @@ mod shard_reads;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::parts::LookupReply;
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::LeasedRead;
-use dlc_protocol::scheduler::splits::ReadReply;
-use dlc_protocol::source::listing::{CursorId, ListRequest, ListedFile, ListedPage};
-use dlc_protocol::types::{NodeId, Term, Time};
+use dlc_messages::scheduler::leases::LeasedRead;
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::splits::ReadReply;
+use dlc_messages::scheduler::writer::LookupReply;
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::row::Row;
+use dlc_types::source::listing::{CursorId, ListedFile, ListedPage};
+use dlc_types::{InputSet, NodeId, Term, Time};
 
 use self::listing::Lister;
 pub use self::lookup::apply_verdicts;

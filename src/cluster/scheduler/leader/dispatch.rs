@@ -8,10 +8,9 @@
 //! other jobs get the node for as long as that task has taken. A job that
 //! [calls an endpoint](super::job::ActiveJob::are_calls_due) shares the node by time too.
 
-use dlc_protocol::scheduler::held::HoldOrder;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{Assignment, UpcomingJob};
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_messages::scheduler::held::HoldOrder;
+use dlc_messages::scheduler::{Assignment, UpcomingJob};
+use dlc_types::{InputSet, JobId, NodeId, Time};
 
 use super::active_jobs::ActiveJobs;
 use super::context::{Context, Holders};

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::parts::{InspectionReply, LookupReply};
-use dlc_protocol::scheduler::held::PartFailure;
-use dlc_protocol::scheduler::splits::ReadReply;
-use dlc_protocol::scheduler::{TaskReport, WorkerReport, WorkerStatus};
-use dlc_protocol::source::listing::{ListRequest, ListedFile, ListedPage};
-use dlc_protocol::types::{BlobId, JobId, NodeId, Time};
+use dlc_messages::client::Refusal;
+use dlc_messages::scheduler::held::PartFailure;
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::splits::ReadReply;
+use dlc_messages::scheduler::writer::{InspectionReply, LookupReply};
+use dlc_messages::scheduler::{TaskReport, WorkerReport, WorkerStatus};
+use dlc_types::source::listing::{ListedFile, ListedPage};
+use dlc_types::{BlobId, JobId, NodeId, Time};
 
 use super::Scheduler;
 #[cfg(doc)]

@@ -3,10 +3,10 @@
 //! Each node restarts its own runners, with a growing delay. The leader only watches whether any
 //! node recovers within [`RECOVERY_TIME_MAX`]. A job that fails keeps the rows that it has.
 
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::failure::RECOVERY_TIME_MAX;
-use dlc_protocol::scheduler::{JobCommand, LoadFailure};
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::scheduler::JobCommand;
+use dlc_types::failure::{LoadFailure, RECOVERY_TIME_MAX};
+use dlc_types::model::ModelKey;
+use dlc_types::{NodeId, Time};
 
 use super::blame::RETRY_INTERVAL;
 use super::context::Context;

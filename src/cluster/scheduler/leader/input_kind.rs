@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::selection::Format;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::selection::Format;
 
 use crate::state::Job;
 

@@ -19,13 +19,12 @@ mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::job::Decoding;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::LeaseReport;
-use dlc_protocol::scheduler::splits::ReadReply;
-use dlc_protocol::types::{JobId, NodeId, Term, Time};
+use dlc_messages::client::Refusal;
+use dlc_messages::scheduler::leases::LeaseReport;
+use dlc_messages::scheduler::splits::ReadReply;
+use dlc_types::job::Decoding;
+use dlc_types::model::ModelKey;
+use dlc_types::{InputSet, JobId, NodeId, Term, Time};
 
 use self::calls::NodeCalls;
 pub(crate) use self::tasks::{PREFETCH_INPUTS_MAX, automatic_batch};

@@ -2,16 +2,15 @@
 
 use std::ops::Range;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::results::{
-    LoggedPart, PartKind, ResultSummary, Row, RowSpan, count_errors, page_name,
-};
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::source::listing::ListedFile;
-use dlc_protocol::types::{FileName, JobId, WallTime};
+use dlc_messages::results::{LoggedPart, ResultSummary, RowSpan, page_name};
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::parts::PartKind;
+use dlc_types::row::{Row, count_errors};
+use dlc_types::source::listing::ListedFile;
+use dlc_types::{FileName, JobId, UploadedFile, WallTime, failpoints};
 use rangemap::RangeSet;
 
 /// A file that belongs to a job.

@@ -26,10 +26,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeasedRead};
-use dlc_protocol::source::listing::ReadId;
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_messages::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeasedRead};
+use dlc_messages::scheduler::listing::ReadId;
+use dlc_types::{InputSet, JobId, NodeId, Time};
 
 pub(crate) use self::grants::Grants;
 pub(crate) use self::stealing::Stealing;

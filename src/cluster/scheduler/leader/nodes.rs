@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 use std::time::Duration;
 
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::{Assignment, LoadFailure, WorkerStatus};
-use dlc_protocol::source::address::is_below;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::scheduler::{Assignment, WorkerStatus};
+use dlc_types::failure::LoadFailure;
+use dlc_types::model::ModelKey;
+use dlc_types::source::address::is_below;
+use dlc_types::{NodeId, Time};
 
 pub(crate) use self::record::{LARGE_TASK_INPUTS_MAX, WorkerRecord};
 use super::task::AssignedTask;

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::parts::{InspectionRequest, LookupRequest};
-use dlc_protocol::scheduler::held::StagingArea;
-use dlc_protocol::scheduler::leases::{LeaseUpdate, LeaseVersion};
-use dlc_protocol::scheduler::splits::ReadOrder;
-use dlc_protocol::scheduler::{Assignment, AssignmentId, FinishedTask, JobCommand};
-use dlc_protocol::source::listing::ListRequest;
-use dlc_protocol::types::{JobId, NodeId, Term, Time};
+use dlc_messages::scheduler::leases::{LeaseUpdate, LeaseVersion};
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::splits::ReadOrder;
+use dlc_messages::scheduler::writer::LookupRequest;
+use dlc_messages::scheduler::{Assignment, AssignmentId, FinishedTask, JobCommand};
+use dlc_types::parts::{InspectionRequest, StagingArea};
+use dlc_types::{JobId, NodeId, Term, Time};
 
 use super::job_file::JobFile;
 use super::proposals::Proposals;

@@ -20,12 +20,12 @@ mod writers;
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::parts::InspectionReply;
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::scheduler::held::PartFailure;
-use dlc_protocol::types::{BlobId, NodeId, Time};
+use dlc_messages::client::Refusal;
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::scheduler::held::PartFailure;
+use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_types::row::Row;
+use dlc_types::{BlobId, NodeId, Time};
 
 use self::losses::Losses;
 use self::part_orders::PartOrders;

@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::splits::LoggedSplit;
-use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
-use dlc_protocol::source::listing::PAGE_SHARDS_MAX;
-use dlc_protocol::types::Time;
+use dlc_messages::scheduler::splits::LoggedSplit;
+use dlc_messages::scheduler::{FinishedTask, LoggedRow};
+use dlc_types::Time;
+use dlc_types::source::listing::PAGE_SHARDS_MAX;
 
 /// The bounds of the time for which a batch stays open. The counts and rates of jobs lag by this
 /// much.

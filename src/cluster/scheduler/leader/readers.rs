@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::types::{NodeId, Time};
+use dlc_types::{NodeId, Time};
 
 /// How long a job waits for a node that has not checked its access to the dataset, or that retries
 /// a failed load. Such a node may never be ready, for example if its disk hangs (guarantee P13).

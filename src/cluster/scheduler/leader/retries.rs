@@ -14,10 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, InputRef};
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::scheduler::leases::{Input, InputRef};
+use dlc_types::outcome::Outcome;
+use dlc_types::{InputSet, NodeId, Time};
 
 use super::blame::{Attempt, Blame, NODES_MAX, RETRY_INTERVAL};
 use super::context::Context;

@@ -8,11 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{Canary, TaskReport};
-use dlc_protocol::source::listing::Access;
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_messages::scheduler::{Canary, TaskReport};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::source::listing::Access;
+use dlc_types::{InputSet, JobId, NodeId, Time, failpoints};
 
 use super::blame::{Evidence, RETRY_INTERVAL};
 use super::nodes::{Nodes, WorkerRecord};

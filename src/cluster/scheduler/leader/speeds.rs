@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::metrics::stages::{Stage, StageTimes};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::TaskReport;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::scheduler::TaskReport;
+use dlc_types::metrics::stages::{Stage, StageTimes};
+use dlc_types::outcome::Outcome;
+use dlc_types::{NodeId, Time};
 
 use super::task::AssignedTask;
 use crate::state::ASSIGNED_WINDOW;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use dlc_protocol::client::{JobInfo, JobStats, ModelDevice, Straggler};
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_messages::client::{JobInfo, JobStats, ModelDevice, Straggler};
+use dlc_types::failure::LoadFailure;
+use dlc_types::model::ModelKey;
+use dlc_types::row::Row;
+use dlc_types::{JobId, NodeId, Time};
 
 use super::Scheduler;
 use super::job::automatic_batch;
@@ -82,7 +82,7 @@ impl Scheduler {
     }
 
     /// Returns whether some rows of `job` are being computed, are held, or wait for the writer. See
-    /// [`JobSummary::has_unstored_rows`](dlc_protocol::client::JobSummary::has_unstored_rows).
+    /// [`JobSummary::has_unstored_rows`](dlc_messages::client::JobSummary::has_unstored_rows).
     pub fn has_unstored_rows(&self, job: &Job) -> bool {
         if job.logs_rows() {
             return false;

@@ -8,7 +8,7 @@
 //! An input stays suspect until it has a row, and not for a fixed time. Otherwise a model that is
 //! slow to load would outlast the suspicion, and the same input would kill the node again.
 
-use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_types::InputSet;
 
 use crate::state::Job;
 

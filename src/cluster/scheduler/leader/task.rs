@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::metrics::stages::StageTimes;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{Assignment, AssignmentId, RunningTask};
-use dlc_protocol::types::{JobId, Time};
+use dlc_messages::scheduler::{Assignment, AssignmentId, RunningTask};
+use dlc_types::metrics::stages::StageTimes;
+use dlc_types::{InputSet, JobId, Time};
 
 use crate::Retransmitter;
 

@@ -4,8 +4,8 @@
 //! the listing. So the inputs per byte of the ranges that were read are extrapolated to the rest.
 //! The state is a few sums in the replicated state, so a new coordinator has the same estimate.
 
-use dlc_protocol::scheduler::splits::LoggedSplit;
-use dlc_protocol::source::listing::{CursorId, scale};
+use dlc_messages::scheduler::splits::LoggedSplit;
+use dlc_types::source::listing::{CursorId, scale};
 use serde::{Deserialize, Serialize};
 
 /// What the splits so far say about the inputs that are not listed yet.

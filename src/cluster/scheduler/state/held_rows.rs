@@ -1,9 +1,9 @@
-//! What the log knows about the rows that one worker [holds](dlc_protocol::scheduler::held): it has
+//! What the log knows about the rows that one worker [holds](dlc_messages::scheduler::held): it has
 //! them in memory, and has not written them yet.
 
 use std::time::Duration;
 
-use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_types::InputSet;
 use serde::{Deserialize, Serialize};
 
 /// The rows of one job that one worker holds.

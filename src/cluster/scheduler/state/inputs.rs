@@ -7,13 +7,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::listing::Listing;
-use dlc_protocol::results::{FileLocation, SharedLocation};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::source::datasets::Original;
-use dlc_protocol::source::listing::Source;
-use dlc_protocol::source::omissions::Skipped;
-use dlc_protocol::source::selection::Selection;
-use dlc_protocol::types::{Blob, BlobId};
+use dlc_messages::datasets::Original;
+use dlc_messages::results::{FileLocation, SharedLocation};
+use dlc_types::source::listing::Source;
+use dlc_types::source::omissions::Skipped;
+use dlc_types::source::selection::Selection;
+use dlc_types::{Blob, BlobId, InputSet};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 

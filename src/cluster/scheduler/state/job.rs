@@ -1,28 +1,28 @@
 //! The replicated state of one job. The module `rows` implements the life cycle of the job's rows.
 //!
-//! A new row is logged or [held](dlc_protocol::scheduler::held), and is sealed once its part is
+//! A new row is logged or [held](dlc_messages::scheduler::held), and is sealed once its part is
 //! committed. With `--out DIR/`, the writer then moves the parts into the table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStats, JobStatus};
-use dlc_protocol::encoding::stored::since;
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::metrics::stages::JobStages;
-use dlc_protocol::metrics::task_times::TaskTimes;
-use dlc_protocol::model::precision::ArithmeticChoices;
-use dlc_protocol::model::{FileRef, Model};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::LoggedPart;
-use dlc_protocol::scheduler::calls::Usage;
-use dlc_protocol::scheduler::held::{PartFormat, TableFormat};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{Canary, FinishedTask};
-use dlc_protocol::source::omissions::{Omissions, Skipped, Tally};
-use dlc_protocol::source::selection::Format;
-use dlc_protocol::types::{BlobId, JobId, NodeId, SlidingWindowRate, WallTime};
+use dlc_messages::client::{JobStats, JobStatus};
+use dlc_messages::metrics::task_times::TaskTimes;
+use dlc_messages::model::Model;
+use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::{Canary, FinishedTask};
+use dlc_types::calls::Usage;
+use dlc_types::encoding::stored::since;
+use dlc_types::job::JobSpec;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::metrics::stages::JobStages;
+use dlc_types::model::FileRef;
+use dlc_types::model::precision::ArithmeticChoices;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{PartFormat, TableFormat};
+use dlc_types::source::omissions::{Omissions, Skipped, Tally};
+use dlc_types::source::selection::Format;
+use dlc_types::{BlobId, InputSet, JobId, NodeId, SlidingWindowRate, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::{BATCH_MAX, HeldRows, Inputs, WEIGHT_MAX, Writing};
@@ -111,7 +111,7 @@ pub struct Job {
     rate_window_start: Duration,
     /// The arithmetic of each node.
     pub choices: ArithmeticChoices,
-    /// Where the rows went, once they are [freed](dlc_protocol::scheduler::JobCommand::FreeRows).
+    /// Where the rows went, once they are [freed](dlc_messages::scheduler::JobCommand::FreeRows).
     #[serde(deserialize_with = "since::<5, _, _>")]
     pub rows_moved_to: Option<String>,
     /// What the job's calls to an endpoint have used so far.
@@ -168,7 +168,7 @@ impl Job {
     }
 
     /// Returns whether each row goes into the log, which gives it to the standbys at once. The rows
-    /// of any other job are [held](dlc_protocol::scheduler::held) in their workers' memory.
+    /// of any other job are [held](dlc_messages::scheduler::held) in their workers' memory.
     pub fn logs_rows(&self) -> bool {
         // A logged row has only the index of its input, and only the node that reads a shard knows
         // the names of the images in it.

@@ -1,18 +1,17 @@
 //! The replicated state of listing a root: its cursors, and its unfinished
-//! [splits](dlc_protocol::scheduler::splits).
+//! [splits](dlc_messages::scheduler::splits).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::encoding::stored::since;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::source::kept;
-use dlc_protocol::source::listing::{Cursor, CursorId, Source};
-use dlc_protocol::source::omissions::Skipped;
-use dlc_protocol::source::selection::join_glob;
-use dlc_protocol::types::{BlobId, Digest, NodeId};
+use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
+use dlc_types::encoding::stored::since;
+use dlc_types::source::kept;
+use dlc_types::source::listing::{Cursor, CursorId, Source};
+use dlc_types::source::omissions::Skipped;
+use dlc_types::source::selection::join_glob;
+use dlc_types::{BlobId, Digest, InputSet, NodeId};
 use rangemap::RangeSet;
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
 
 use super::{ASSIGNED_WINDOW, Job, Jobs};
 

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::outcome::{Outcome, RowBytes};
-use dlc_protocol::scheduler::LoggedRow;
+use dlc_messages::scheduler::LoggedRow;
+use dlc_types::outcome::{Outcome, RowBytes};
 use serde::{Deserialize, Serialize};
 
 /// The size at which a job's dictionary of row prefixes, which compresses the rows in the Raft log,

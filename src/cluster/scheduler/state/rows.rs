@@ -3,7 +3,7 @@
 //! | a row is | its values are | it is lost with |
 //! |---|---|---|
 //! | logged | in the memory of every member | its page, which has its name |
-//! | [held](dlc_protocol::scheduler::held) | in the memory of its worker | that worker |
+//! | [held](dlc_messages::scheduler::held) | in the memory of its worker | that worker |
 //! | sealed | in a committed part | that part, until the job's writer has put it into the table |
 //!
 //! An input with any such row is *done*, and counts in [`Job::row_count`]. A row that is lost is
@@ -12,11 +12,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::results::LoggedPart;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{FinishedTask, LoggedRow};
-use dlc_protocol::types::{BlobId, NodeId};
+use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::{FinishedTask, LoggedRow};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{BlobId, InputSet, NodeId, failpoints};
 
 use super::{CANARIES_MAX, HeldRows, Job};
 

@@ -1,14 +1,13 @@
-//! The life of a [split](dlc_protocol::scheduler::splits) in the replicated state. The log adds a
+//! The life of a [split](dlc_messages::scheduler::splits) in the replicated state. The log adds a
 //! split when a node has listed it, and forgets the split when its rows are in the job's table.
 //!
 //! A job without a table keeps its splits until it ends, because its parts in SDFS can be lost.
 
 use std::ops::Range;
 
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::splits::LoggedSplit;
-use dlc_protocol::source::listing::PAGE_INPUTS_MAX;
-use dlc_protocol::types::BlobId;
+use dlc_messages::scheduler::splits::LoggedSplit;
+use dlc_types::source::listing::PAGE_INPUTS_MAX;
+use dlc_types::{BlobId, InputSet};
 
 use super::inputs::Inputs;
 use super::job::Job;

@@ -1,4 +1,4 @@
-//! The replicated state of a job that writes a table. See [`dlc_protocol::parts`].
+//! The replicated state of a job that writes a table. See [`dlc_types::parts`].
 //!
 //! The writer opens the table, moves the workers' parts into it, and closes
 //! it. Its table lease keeps other jobs out.
@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::parts::{Opened, PartsProgress, PartsSummary, WriterEvent};
-use dlc_protocol::scheduler::leases::TableRun;
-use dlc_protocol::source::selection::{Format, Run, Selection};
-use dlc_protocol::types::{BlobId, NodeId};
+use dlc_messages::scheduler::leases::TableRun;
+use dlc_messages::scheduler::writer::{PartsProgress, WriterEvent};
+use dlc_types::parts::{Opened, PartsSummary};
+use dlc_types::source::selection::{Format, Run, Selection};
+use dlc_types::{BlobId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::listing::Listing;

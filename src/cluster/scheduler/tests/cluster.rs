@@ -7,19 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::FRAME_MAX;
-use dlc_protocol::client::{JobInfo, JobStats};
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::job::{JobSpec, OutputSpec, SinkSpec};
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::parts::{Landmark, Opened, PartsSpec, WriterActivity, WriterEvent};
-use dlc_protocol::results::{PartKind, Row};
-use dlc_protocol::scheduler::held::PartReport;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{JobCommand, SchedulerMessage};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::source::listing::ListedFile;
-use dlc_protocol::types::{BlobId, Digest, JobId, NodeId, Rng, Term, Time, WallTime};
+use dlc_messages::FRAME_MAX;
+use dlc_messages::client::{JobInfo, JobStats};
+use dlc_messages::scheduler::held::PartReport;
+use dlc_messages::scheduler::writer::WriterEvent;
+use dlc_messages::scheduler::{JobCommand, SchedulerMessage};
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::job::{JobSpec, OutputSpec, SinkSpec};
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::parts::{Landmark, Opened, PartKind, PartsSpec, WriterActivity};
+use dlc_types::row::Row;
+use dlc_types::source::listing::ListedFile;
+use dlc_types::{BlobId, Digest, InputSet, JobId, NodeId, Rng, Term, Time, UploadedFile, WallTime};
 use test_fixtures::{blob, model, node, upload};
 
 use super::dataset::Dataset;
@@ -411,7 +410,7 @@ impl Cluster {
             return;
         }
         if let Message::ToWorker { content, .. } | Message::ToLeader { content, .. } = &message {
-            self.leader_bytes += dlc_protocol::frame_size(content);
+            self.leader_bytes += dlc_messages::frame_size(content);
         }
         match message {
             Message::ToWorker { leader, node, content } => self.tell_worker(leader, node, content),
@@ -431,7 +430,7 @@ impl Cluster {
     }
 
     fn tell_worker(&mut self, leader: NodeId, node: NodeId, content: SchedulerMessage) {
-        assert!(dlc_protocol::frame_size(&content) < FRAME_MAX / 2);
+        assert!(dlc_messages::frame_size(&content) < FRAME_MAX / 2);
         if !self.machines[&node].is_up {
             return;
         }
@@ -518,7 +517,7 @@ impl Cluster {
             part
         });
         let report = PartReport { job: *job, id, result: Some(result.clone()) };
-        self.leader_bytes += dlc_protocol::frame_size(&order) + dlc_protocol::frame_size(&report);
+        self.leader_bytes += dlc_messages::frame_size(&order) + dlc_messages::frame_size(&report);
         self.machine(node).worker.rows.handle_written(&report);
         if let Some(transcript) = &mut self.transcript {
             transcript.add_part_result(now, node, &result);
@@ -545,7 +544,7 @@ impl Cluster {
     /// Applies a log entry.
     fn apply(&mut self, command: JobCommand) {
         self.log_entries += 1;
-        self.leader_bytes += dlc_protocol::frame_size(&command);
+        self.leader_bytes += dlc_messages::frame_size(&command);
         if let Some(transcript) = &mut self.transcript {
             transcript.add_entry(self.now, &command, &self.jobs);
         }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::types::{FileName, JobId};
+use dlc_types::job::JobSpec;
+use dlc_types::{FileName, JobId};
 use test_fixtures::{inputs, node, row};
 
 use super::cluster::{Cluster, table_job};
@@ -76,7 +76,7 @@ fn two_hundred_workers_finish_a_million_splits_and_the_state_does_not_grow() {
         let tenth = cluster.job(JOB).row_count as usize / 100_001;
         if cluster.now.millis().is_multiple_of(20_000) {
             largest_states[tenth] =
-                dlc_protocol::frame_size(&cluster.jobs).max(largest_states[tenth]);
+                dlc_messages::frame_size(&cluster.jobs).max(largest_states[tenth]);
         }
         cluster.job(JOB).is_done_computing()
     });
@@ -85,7 +85,7 @@ fn two_hundred_workers_finish_a_million_splits_and_the_state_does_not_grow() {
     let (early, late) = largest_states.split_at(5);
     let limit = early.iter().max().unwrap() * 11 / 10;
     assert!(late.iter().all(|bytes| *bytes < limit), "{largest_states:?}");
-    assert!(dlc_protocol::frame_size(&cluster.jobs) < 50_000);
+    assert!(dlc_messages::frame_size(&cluster.jobs) < 50_000);
     assert!(reads(&cluster).iter().all(|reads| *reads > 4_000), "{:?}", reads(&cluster));
 }
 

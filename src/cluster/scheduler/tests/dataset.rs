@@ -1,11 +1,12 @@
 //! The directory `/data`, which has loose files or tar shards.
 
-use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::source::listing::{
-    Cursor, FilePart, FileStamp, ListRequest, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX,
-    RelativePath, ShardFailure, Survey,
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_types::parts::{Identity, IdentityKind};
+use dlc_types::source::listing::{
+    Cursor, FilePart, FileStamp, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX, RelativePath,
+    ShardFailure, Survey,
 };
-use dlc_protocol::source::selection::Selection;
+use dlc_types::source::selection::Selection;
 
 use super::Inputs;
 
@@ -34,7 +35,7 @@ pub(super) enum Damage {
 
 /// Returns the shard and the range at `cursor`.
 pub(super) fn place_of(cursor: &Cursor) -> (u32, u32) {
-    dlc_protocol::decode(&cursor.position).unwrap_or_default()
+    dlc_types::decode(&cursor.position).unwrap_or_default()
 }
 
 impl Dataset {
@@ -105,7 +106,7 @@ impl Dataset {
         Cursor {
             shard_bytes: self.shard_bytes,
             read_bytes: self.shard_bytes * u64::from(range) / u64::from(self.ranges),
-            ..Cursor::at(dlc_protocol::encode(&(shard, range)).into())
+            ..Cursor::at(dlc_types::encode(&(shard, range)).into())
         }
     }
 }

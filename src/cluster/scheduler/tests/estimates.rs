@@ -2,11 +2,11 @@
 
 use std::num::NonZero;
 
-use dlc_protocol::parts::{Identity, InputState, NamedIdentity, Verdict};
-use dlc_protocol::scheduler::splits::{LoggedSplit, SplitContent};
-use dlc_protocol::source::listing::{Cursor, CursorId, Findings, ListedPage};
-use dlc_protocol::source::selection::Selection;
-use dlc_protocol::types::{Digest, JobId};
+use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
+use dlc_types::parts::{Identity, InputState, NamedIdentity, Verdict};
+use dlc_types::source::listing::{Cursor, CursorId, Findings, ListedPage};
+use dlc_types::source::selection::Selection;
+use dlc_types::{Digest, JobId};
 
 use super::{spec, start};
 use crate::leader::apply_verdicts;

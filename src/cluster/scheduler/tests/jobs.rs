@@ -4,15 +4,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::client::{JobStats, JobStatus, Refusal};
-use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::{LoggedPart, PartKind};
-use dlc_protocol::scheduler::{FinishedTask, HeldByTask, JobControl, LoggedRow};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::source::omissions::Tally;
-use dlc_protocol::types::{JobId, WallTime};
+use dlc_messages::client::{JobStats, JobStatus, Refusal};
+use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::{FinishedTask, HeldByTask, JobControl, LoggedRow};
+use dlc_types::job::{JobSpec, OutputSpec};
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::PartKind;
+use dlc_types::source::omissions::Tally;
+use dlc_types::{JobId, UploadedFile, WallTime};
 use test_fixtures::{inputs, model, model_name, node};
 
 use super::{one_job, prediction, spec, start};
@@ -88,7 +88,7 @@ fn the_beginning_of_a_row_is_logged_only_until_the_job_knows_it() {
     let mut sizes = Vec::new();
     for (input, outcome) in (0..).zip([prediction("other"), long.clone(), long.clone()]) {
         let row = jobs.job(JobId(0)).unwrap().prefixes.compress(&outcome);
-        sizes.push(dlc_protocol::encode(&row).len());
+        sizes.push(dlc_types::encode(&row).len());
         jobs.record_rows(&FinishedTask {
             rows: vec![(input, row)],
             ..finished(0, Duration::ZERO, Vec::new())
@@ -106,7 +106,7 @@ fn a_standby_knows_the_nodes_of_a_job_from_the_log() {
         let task = finished(0, Duration::from_secs(1), vec![(input, prediction("0"))]);
         finish(&mut jobs, &FinishedTask { node: node(name), ..task }, millis);
     }
-    let restored: Jobs = dlc_protocol::decode(&dlc_protocol::encode(&jobs)).unwrap();
+    let restored: Jobs = dlc_types::decode(&dlc_types::encode(&jobs)).unwrap();
     assert_eq!(stats(&restored, 12_000).assigned_nodes, [node("a"), node("b")]);
 }
 
@@ -167,7 +167,7 @@ fn latency_histogram_stays_small_and_accurate() {
     for percent in [25, 75, 99] {
         assert_percentile(latency.percentile(percent), 250.0 * percent as f64 / 100.0);
     }
-    let bytes = dlc_protocol::encode(&latency).len();
+    let bytes = dlc_types::encode(&latency).len();
     assert!(bytes < 30_000, "{bytes} bytes");
 }
 
@@ -248,8 +248,8 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
     let list = |jobs: &Jobs, id: JobId| Arc::clone(jobs.job(id).unwrap().inputs.stored().unwrap());
     assert!(Arc::ptr_eq(&list(&jobs, ids[0]), &list(&jobs, ids[2])));
     assert!(!Arc::ptr_eq(&list(&jobs, ids[0]), &list(&jobs, ids[1])));
-    let snapshot = dlc_protocol::encode(&jobs);
-    let mut restored: Jobs = dlc_protocol::decode_large(&snapshot).expect("the snapshot decodes");
+    let snapshot = dlc_types::encode(&jobs);
+    let mut restored: Jobs = dlc_types::decode_large(&snapshot).expect("the snapshot decodes");
     assert_eq!(restored, jobs);
     assert!(Arc::ptr_eq(&list(&restored, ids[0]), &list(&restored, ids[2])));
     let pinned = |jobs: &Jobs, id| jobs.pinned_blobs(id).count();
@@ -258,10 +258,10 @@ fn jobs_over_the_same_files_share_inputs_and_the_last_unpins_them() {
     restored.control(ids[0], JobControl::Cancel).unwrap();
     assert!(restored.complete(ids[0], WallTime(0)));
     assert_eq!(ids.map(|id| pinned(&restored, id)), [0, 2, 300]);
-    let without = dlc_protocol::encode(&restored).len();
+    let without = dlc_types::encode(&restored).len();
     submit(&mut restored, 300);
-    let more = dlc_protocol::encode(&restored).len() - without;
-    let list_bytes = dlc_protocol::encode(&inputs(300)).len();
+    let more = dlc_types::encode(&restored).len() - without;
+    let list_bytes = dlc_types::encode(&inputs(300)).len();
     assert!(more < list_bytes / 10, "a second job takes {more} bytes, and its list {list_bytes}");
 }
 
@@ -285,7 +285,7 @@ fn a_removed_name_is_remembered_until_it_is_published_again() {
     let mut jobs = Jobs::default();
     jobs.publish(model("pets"));
     assert!(jobs.remove_model(&model_name("pets")) && !jobs.remove_model(&model_name("unknown")));
-    let mut jobs: Jobs = dlc_protocol::decode(&dlc_protocol::encode(&jobs)).unwrap();
+    let mut jobs: Jobs = dlc_types::decode(&dlc_types::encode(&jobs)).unwrap();
     assert_eq!(jobs.removed_models(), [model_name("pets")]);
     jobs.publish(model("pets"));
     assert!(jobs.removed_models().is_empty());

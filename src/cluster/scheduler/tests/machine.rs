@@ -6,20 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use dlc_protocol::metrics::stages::Stage;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{
-    AccessFault, InspectionReply, InspectionRequest, MarkerId, Observation, RunId, Sight,
+use dlc_messages::scheduler::SchedulerMessage;
+use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartTarget};
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::task::{Listed, Task, TaskResult};
+use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_types::metrics::stages::Stage;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{
+    AccessFault, InspectionRequest, MarkerId, Observation, PartFormat, RunId, Sight, StagingArea,
     TableLeaseStamp, WriterActivity, WriterStatus,
 };
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::SchedulerMessage;
-use dlc_protocol::scheduler::held::{PartFailure, PartFormat, PartOrder, PartTarget, StagingArea};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::task::{Listed, Task, TaskResult};
-use dlc_protocol::sdfs::UploadedFile;
-use dlc_protocol::source::listing::{Access, ListRequest};
-use dlc_protocol::types::{Digest, Incarnation, JobId, NodeId, Rng, Time};
+use dlc_types::row::Row;
+use dlc_types::source::listing::Access;
+use dlc_types::{Digest, Incarnation, InputSet, JobId, NodeId, Rng, Time, UploadedFile};
 use test_fixtures::{model, row};
 
 use super::dataset::Dataset;

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::job::JobSpec;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::JobControl;
-use dlc_protocol::types::{JobId, NodeId, Rng, Time};
+use dlc_messages::scheduler::JobControl;
+use dlc_types::job::JobSpec;
+use dlc_types::outcome::Outcome;
+use dlc_types::{JobId, NodeId, Rng, Time};
 use test_fixtures::{inputs, node};
 
 use super::cluster::{Cluster, MODELS, Network};

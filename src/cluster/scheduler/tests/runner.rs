@@ -13,15 +13,15 @@ use std::error::Error;
 use std::str::FromStr;
 use std::time::Duration;
 
-use dlc_protocol::job::{JobSpec, OutputSpec};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Landmark, WriterActivity};
-use dlc_protocol::scheduler::held::PartFailure;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{JobControl, LoadFailure};
-use dlc_protocol::source::listing::Access;
-use dlc_protocol::text::list;
-use dlc_protocol::types::{Digest, JobId, NodeId};
+use dlc_messages::scheduler::JobControl;
+use dlc_messages::scheduler::held::PartFailure;
+use dlc_types::failure::LoadFailure;
+use dlc_types::job::{JobSpec, OutputSpec};
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{Landmark, WriterActivity};
+use dlc_types::source::listing::Access;
+use dlc_types::text::list;
+use dlc_types::{Digest, InputSet, JobId, NodeId};
 use test_fixtures::{blob, inputs, model, node, row};
 
 use super::cluster::{Cluster, JOB_FILES_TERM, WEIGHTS, table_job};

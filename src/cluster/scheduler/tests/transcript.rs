@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::parts::{InspectionReply, Sight, WriterEvent};
-use dlc_protocol::results::LoggedPart;
-use dlc_protocol::scheduler::held::PartFailure;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::splits::{LoggedSplit, ReadReply, SplitContent};
-use dlc_protocol::scheduler::task::Task;
-use dlc_protocol::scheduler::{
+use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::held::PartFailure;
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_messages::scheduler::splits::{LoggedSplit, ReadReply, SplitContent};
+use dlc_messages::scheduler::task::Task;
+use dlc_messages::scheduler::writer::{InspectionReply, WriterEvent};
+use dlc_messages::scheduler::{
     Assignment, FinishedTask, JobCommand, LoggedRow, SchedulerMessage, WorkerReport,
 };
-use dlc_protocol::source::listing::{Access, Cursor, CursorId, ListRequest, ListedPage};
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_types::parts::Sight;
+use dlc_types::source::listing::{Access, Cursor, CursorId, ListedPage};
+use dlc_types::{InputSet, JobId, NodeId, Time};
 
 use super::cluster::Message;
 use super::dataset::place_of;

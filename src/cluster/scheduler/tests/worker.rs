@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_protocol::scheduler::held::{HoldOrder, PartFailure, PartOrder, RowHead};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion};
-use dlc_protocol::scheduler::task::TaskResult;
-use dlc_protocol::scheduler::{Assignment, AssignmentId};
-use dlc_protocol::types::{JobId, Term, Time, WallTime};
+use dlc_messages::scheduler::held::{HoldOrder, PartFailure, PartOrder, RowHead};
+use dlc_messages::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion};
+use dlc_messages::scheduler::task::TaskResult;
+use dlc_messages::scheduler::{Assignment, AssignmentId};
+use dlc_types::job::OutputSpec;
+use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_types::{InputSet, JobId, Term, Time, WallTime};
 use test_fixtures::{blob, inputs, model, node, row, upload};
 
 use super::machine::part_order;

@@ -1,11 +1,10 @@
-//! Remembers for which inputs the driver has [calls](dlc_protocol::scheduler::calls), so that a call
+//! Remembers for which inputs the driver has [calls](dlc_types::calls), so that a call
 //! is given up as soon as its input has left the node's lease. A queued call then costs nothing.
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::types::JobId;
+use dlc_types::model::ModelKey;
+use dlc_types::{InputSet, JobId};
 
 /// The inputs that await their answers on this node. The driver knows a job's calls by the job's
 /// model, which no other job has.

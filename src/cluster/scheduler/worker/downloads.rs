@@ -20,10 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::source::address::authority;
-use dlc_protocol::types::{JobId, Time};
+use dlc_types::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_types::source::address::authority;
+use dlc_types::{InputSet, JobId, Time};
 
 /// The time between two polls of the downloader, while the downloads make progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);

@@ -1,4 +1,4 @@
-//! The inputs of one job that this node owns. See [`dlc_protocol::scheduler::leases`].
+//! The inputs of one job that this node owns. See [`dlc_messages::scheduler::leases`].
 //!
 //! The leader changes the node's lease with updates, and takes each of the
 //! node's tasks from it, so the node can download and decode ahead.
@@ -9,12 +9,11 @@ use crate::worker::shard_reader::ShardReader;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeaseVersion, LeasedRead};
-use dlc_protocol::scheduler::task::{EncodedImage, Listed, TaskInput};
-use dlc_protocol::source::listing::Locator;
-use dlc_protocol::types::{JobId, Time};
+use dlc_messages::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeaseVersion, LeasedRead};
+use dlc_messages::scheduler::task::{EncodedImage, Listed, TaskInput};
+use dlc_types::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_types::source::listing::Locator;
+use dlc_types::{InputSet, JobId, Time};
 
 /// One input that the leader has leased to this node to compute.
 #[derive(Clone, Debug)]

@@ -11,12 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::client::{Refusal, Reply};
-use dlc_protocol::model::{Model, ModelFiles, ModelKey};
-use dlc_protocol::scheduler::failure::{Fault, RestartBackoff};
-use dlc_protocol::scheduler::task::TaskResult;
-use dlc_protocol::scheduler::{DeviceName, LoadFailure};
-use dlc_protocol::types::Time;
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::model::{Model, ModelFiles};
+use dlc_messages::scheduler::DeviceName;
+use dlc_messages::scheduler::task::TaskResult;
+use dlc_types::Time;
+use dlc_types::failure::{Fault, LoadFailure, RestartBackoff};
+use dlc_types::model::ModelKey;
 
 use crate::load_waits::{LOAD_WAIT_MAX, LoadWaits};
 use crate::state::Jobs;
@@ -315,10 +316,9 @@ impl LoadedModels {
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::model::FileRef;
-    use dlc_protocol::scheduler::JobControl;
-    use dlc_protocol::sdfs::LocatedBlob;
-    use dlc_protocol::types::{Blob, JobId, Term, WallTime};
+    use dlc_messages::scheduler::JobControl;
+    use dlc_types::model::FileRef;
+    use dlc_types::{Blob, JobId, LocatedBlob, Term, WallTime};
     use test_fixtures::{inputs, model};
 
     use super::*;

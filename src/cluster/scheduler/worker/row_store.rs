@@ -1,4 +1,4 @@
-//! The rows that this node [holds](dlc_protocol::scheduler::held), and the parts that it is told to
+//! The rows that this node [holds](dlc_messages::scheduler::held), and the parts that it is told to
 //! make of them.
 //!
 //! A node holds rows until the leader orders it to write them as a part. It
@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::outcome::RESULT_BYTES_MAX;
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::held::{HoldOrder, PartFailure, PartOrder, PartReport, PartTarget};
-use dlc_protocol::types::{BlobId, JobId, NodeId, Time, WallTime};
+use dlc_messages::scheduler::held::{HoldOrder, PartFailure, PartOrder, PartReport, PartTarget};
+use dlc_types::outcome::RESULT_BYTES_MAX;
+use dlc_types::row::Row;
+use dlc_types::{BlobId, JobId, NodeId, Time, WallTime};
 use rangemap::RangeSet;
 
 use crate::state::{Job, Jobs};
@@ -185,7 +185,7 @@ impl RowStore {
                 break;
             }
             if held.inputs.contains(input) {
-                bytes += dlc_protocol::encode(row).len() as u64;
+                bytes += dlc_types::encode(row).len() as u64;
                 rows.push(row.clone());
             }
         }
@@ -194,7 +194,7 @@ impl RowStore {
     }
 
     /// Returns the jobs for which this node may hold rows. See
-    /// [`WorkerStatus::held_jobs`](dlc_protocol::scheduler::WorkerStatus::held_jobs).
+    /// [`WorkerStatus::held_jobs`](dlc_messages::scheduler::WorkerStatus::held_jobs).
     pub(crate) fn jobs(&self) -> BTreeSet<JobId> {
         self.jobs.keys().copied().collect()
     }

@@ -1,5 +1,5 @@
 //! Reads ranges of one job's shards, several at a time, and keeps what it finds until the node gets
-//! the lease. See [`dlc_protocol::scheduler::splits`].
+//! the lease. See [`dlc_messages::scheduler::splits`].
 //!
 //! The leader's order names the ranges to read. A reply has a page, which lists each input of the
 //! range, or only a *summary* with their count and digest. The leader then leases those inputs to
@@ -7,13 +7,12 @@
 
 use crate::worker::{SHARD_BATCH_BYTES, WINDOW_MAX};
 
-use dlc_protocol::parts::IdentityKind;
-use dlc_protocol::scheduler::splits::{RangeSummary, ReadOrder, ReadReply, ShardRead};
-use dlc_protocol::scheduler::task::Listed;
-use dlc_protocol::source::listing::{
-    CursorId, ListRequest, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX, ReadId,
-};
-use dlc_protocol::types::Time;
+use dlc_messages::scheduler::listing::{ListRequest, ReadId};
+use dlc_messages::scheduler::splits::{RangeSummary, ReadOrder, ReadReply, ShardRead};
+use dlc_messages::scheduler::task::Listed;
+use dlc_types::Time;
+use dlc_types::parts::IdentityKind;
+use dlc_types::source::listing::{CursorId, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -110,7 +109,7 @@ impl ShardReader {
     pub(super) fn handle_read(&mut self, now: Time, id: ReadId, listed: Option<Listed>) {
         let Some((read, listed)) = self.running.remove(&id).zip(listed) else { return };
         let mut bytes = listed.images.iter().map(|(_, image)| image.0.len()).sum();
-        bytes += dlc_protocol::frame_size(&listed.page.files);
+        bytes += dlc_messages::frame_size(&listed.page.files);
         let summary = summarize(&read, &listed.page);
         // Only the summaries of small shards wait to share a message with later reads. All other
         // replies are sent at once, because the model may be waiting for their inputs.

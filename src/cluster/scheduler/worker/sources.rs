@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::source::listing::{Access, ListRequest, Source};
-use dlc_protocol::types::{JobId, Time};
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_types::source::listing::{Access, Source};
+use dlc_types::{JobId, Time};
 
 use crate::state::Jobs;
 

@@ -9,16 +9,16 @@ use crate::worker::row_store::RowStore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dlc_protocol::FRAME_MAX;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, InputRef};
-use dlc_protocol::scheduler::task::TaskResult;
-use dlc_protocol::scheduler::{
+use dlc_messages::FRAME_MAX;
+use dlc_messages::scheduler::leases::{Input, InputRef};
+use dlc_messages::scheduler::task::TaskResult;
+use dlc_messages::scheduler::{
     Assignment, Canary, ReadOutcomes, RunningTask, TaskReport, WarnedRows,
 };
+use dlc_types::InputSet;
+use dlc_types::model::ModelKey;
+use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_types::row::Row;
 
 /// The approximate size limit of the failed inputs in one task report, in bytes. Failures beyond it
 /// are left out, and their inputs are tried again.

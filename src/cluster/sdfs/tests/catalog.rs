@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::types::{BlobId, ServerId, Version};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::{BlobId, ServerId, Version};
 use proptest::prelude::*;
 use test_fixtures::{blob, change, name, put, server};
 
@@ -16,7 +16,7 @@ fn the_newest_blob_is_remembered_after_its_file_is_deleted() {
     let mut catalog = Catalog::default();
     catalog.apply(&put("a", blob(1, 7), &[1]));
     catalog.apply(&CatalogCommand::Delete(vec![name("a")]));
-    let decoded: Catalog = dlc_protocol::decode(&dlc_protocol::encode(&catalog)).expect("decoded");
+    let decoded: Catalog = dlc_types::decode(&dlc_types::encode(&catalog)).expect("decoded");
     assert_eq!([catalog, decoded].map(|catalog| catalog.newest_blob()), [Some(blob(1, 7)); 2]);
 }
 
@@ -56,7 +56,7 @@ fn retention_limits_the_versions_of_each_file() {
     assert_eq!(catalog.apply(&put("a", blob(1, 9), &[1])), [Version(4)]);
     assert_eq!(retained(&catalog), [4, 3]);
     catalog.check_invariants();
-    let decoded = dlc_protocol::decode_large::<Catalog>(&dlc_protocol::encode(&catalog));
+    let decoded = dlc_types::decode_large::<Catalog>(&dlc_types::encode(&catalog));
     assert_eq!(decoded.expect("the catalog decodes").retention(), Some(2));
     catalog.apply(&CatalogCommand::SetRetention(None));
     catalog.apply(&put("a", blob(1, 10), &[1]));

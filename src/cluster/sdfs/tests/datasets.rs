@@ -1,10 +1,10 @@
 //! Uploads, replacements and deletions of datasets, and their effect on the catalog.
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::sdfs::CatalogCommand;
-use dlc_protocol::source::datasets::{DatasetEntry, DatasetRefusal, DatasetUpload};
-use dlc_protocol::source::patterns::{Pattern, PatternError};
-use dlc_protocol::types::RequestId;
+use dlc_messages::client::Refusal;
+use dlc_messages::datasets::{DatasetEntry, DatasetRefusal, DatasetUpload};
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::RequestId;
+use dlc_types::source::patterns::{Pattern, PatternError};
 use test_fixtures::{blob, name, put};
 
 use crate::{Catalog, Datasets};

@@ -2,8 +2,8 @@
 //!
 //! The number in a release identifies the request that it answers.
 
-use dlc_protocol::sdfs::{CatalogCommand, LocatedBlob};
-use dlc_protocol::types::BlobId;
+use dlc_messages::sdfs::CatalogCommand;
+use dlc_types::{BlobId, LocatedBlob};
 use test_fixtures::{blob, change, content, name, put, server};
 
 use crate::local_replicas::{FETCHES_MAX, MISSING_MAX};

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::client::Refusal;
-use dlc_protocol::sdfs::{LocatedBlob, UploadedFile};
-use dlc_protocol::types::{BlobId, ServerId, StorageId, Time, View};
+use dlc_messages::client::Refusal;
+use dlc_types::{BlobId, LocatedBlob, ServerId, StorageId, Time, UploadedFile, View};
 use test_fixtures::{blob, server, servers, upload, view};
 
 use super::{NO_SERVERS, candidates};

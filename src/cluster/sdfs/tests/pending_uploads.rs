@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dlc_protocol::client::{PUT_FILES_MAX, Refusal};
-use dlc_protocol::peer::ForwardId;
-use dlc_protocol::sdfs::{Placement, UploadedFile};
-use dlc_protocol::types::{BlobId, FileName, Member, ServerId, Term, Time, View};
+use dlc_messages::client::{PUT_FILES_MAX, Refusal};
+use dlc_messages::peer::ForwardId;
+use dlc_messages::sdfs::Placement;
+use dlc_types::{BlobId, FileName, Member, ServerId, Term, Time, UploadedFile, View};
 use test_fixtures::{blob, content, name, server, servers, view};
 
 use super::{candidates, first_targets};

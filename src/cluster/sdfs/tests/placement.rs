@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use dlc_protocol::types::{Member, ServerId, View, ring_position};
+use dlc_types::{Member, ServerId, View, ring_position};
 use proptest::prelude::*;
 use test_fixtures::{server, servers, view, view_of_machines};
 

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::sdfs::{CatalogCommand, ReplicaChange};
-use dlc_protocol::types::{BlobId, DiskState, Health, ServerId, Term, Time, View};
+use dlc_messages::sdfs::{CatalogCommand, ReplicaChange};
+use dlc_types::{BlobId, DiskState, Health, ServerId, Term, Time, View};
 use test_fixtures::{blob, name, put, server, servers, upload, view, view_of_machines};
 
 use super::first_targets;

@@ -1,9 +1,9 @@
 //! Tests of how the client side of a put handles each reply. The simulator runs it against nodes.
 
-use dlc_protocol::client::{Refusal, Reply, Request};
-use dlc_protocol::peer::TargetAck;
-use dlc_protocol::sdfs::Placement;
-use dlc_protocol::types::{Digest, MemberState, RequestId, Time};
+use dlc_messages::client::{Refusal, Reply, Request};
+use dlc_messages::peer::TargetAck;
+use dlc_messages::sdfs::Placement;
+use dlc_types::{Digest, MemberState, RequestId, Time};
 use test_fixtures::{blob, member, name};
 
 use crate::upload::ATTEMPTS_MAX;

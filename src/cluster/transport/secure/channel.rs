@@ -19,7 +19,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::WireError;
+use dlc_messages::WireError;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use snow::{Builder, HandshakeState, TransportState};
 
@@ -28,7 +28,7 @@ use super::noise::{HANDSHAKE_BYTES, PATTERN, TAG_BYTES};
 
 /// Maximum plaintext size of a record, in bytes.
 const PAYLOAD_MAX: usize = u16::MAX as usize - TAG_BYTES;
-/// Maximum size of the first record, which holds the peer's [`Hello`](dlc_protocol::peer::Hello).
+/// Maximum size of the first record, which holds the peer's [`Hello`](dlc_messages::peer::Hello).
 const FIRST_RECORD_MAX: usize = 1024;
 /// Maximum ciphertext per system call, in bytes: enough for one framed chunk of file data.
 const SEND_BYTES: usize = 5 * (2 + u16::MAX as usize);

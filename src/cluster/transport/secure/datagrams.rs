@@ -42,8 +42,8 @@ mod wire;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use dlc_protocol::PROTOCOL_VERSION;
-use dlc_protocol::types::Time;
+use dlc_messages::PROTOCOL_VERSION;
+use dlc_types::Time;
 
 use self::offers::Offers;
 use self::peer::{Endpoint, Peer};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::thread;
 
 use crossbeam_channel::{Sender, bounded};
-use dlc_protocol::source::address::is_in_bucket;
 use dlc_rows::{EmbeddingRow, TableFormat, TableReader};
+use dlc_types::source::address::is_in_bucket;
 
 use super::files::{is_single_file, open_store};
 use super::manifest::Manifest;

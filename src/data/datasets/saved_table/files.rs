@@ -4,9 +4,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_protocol::source::address::{is_in_bucket, normalize_root};
-use dlc_protocol::source::listing::{FilePart, RelativePath};
 use dlc_rows::TableFormat;
+use dlc_types::source::address::{is_in_bucket, normalize_root};
+use dlc_types::source::listing::{FilePart, RelativePath};
 
 use super::manifest::{Manifest, ManifestError};
 use dlc_storage::{

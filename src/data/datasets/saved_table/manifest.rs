@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::results::VanishedWarning;
-use dlc_protocol::source::listing::RelativePath;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::parts::{DestinationFile, VanishedWarning};
+use dlc_types::source::listing::RelativePath;
 use serde::Deserialize;
 
 use dlc_storage::{FileError, SourceError, Store};

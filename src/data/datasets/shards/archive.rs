@@ -12,9 +12,9 @@ mod sidecars;
 use std::collections::BTreeSet;
 
 use dlc_image::FILE_BYTES_MAX;
-use dlc_protocol::source::listing::{ByteRange, FilePart, PAGE_BYTES_MAX, RelativePath};
-use dlc_protocol::source::selection::Selection;
 use dlc_rows::Value;
+use dlc_types::source::listing::{ByteRange, FilePart, PAGE_BYTES_MAX, RelativePath};
+use dlc_types::source::selection::Selection;
 
 use self::header::{BLOCK_BYTES, Header, MemberKind, read_header, read_padding};
 use self::members::{LABEL_EXTENSION, MemberError, Members};

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
-use dlc_protocol::source::address::{is_in_bucket, is_url};
+use dlc_types::source::address::{is_in_bucket, is_url};
 
 use super::section::NAME_BYTES_MAX;
 use crate::content::ContentError;

@@ -10,7 +10,7 @@ mod codec;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use dlc_protocol::source::listing::{FilePart, scale};
+use dlc_types::source::listing::{FilePart, scale};
 use parking_lot::Mutex;
 
 use self::codec::Decoder;

@@ -5,10 +5,11 @@
 //!
 //! A column *widens* if it needs a larger type or has larger values than the job has seen so far.
 
-use dlc_protocol::source::kept::{self, Extent, KeptColumn, KeptType, TypeConflict};
-use dlc_protocol::source::listing::FilePart;
-use dlc_protocol::source::selection::{Format, Selection};
 use dlc_rows::Value;
+use dlc_types::source::kept;
+use dlc_types::source::kept::{Extent, KeptColumn, KeptType, TypeConflict};
+use dlc_types::source::listing::FilePart;
+use dlc_types::source::selection::{Format, Selection};
 
 use super::error::ShardError;
 use super::partitions::Partition;

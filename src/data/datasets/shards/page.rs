@@ -3,11 +3,11 @@
 //! Each input gets a key and a locator. If the job has `--out DIR/`, the input also gets an
 //! identity.
 
-use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::source::listing::{
+use dlc_rows::Record;
+use dlc_types::parts::{Identity, IdentityKind};
+use dlc_types::source::listing::{
     ByteRange, Cursor, FilePart, Findings, ListedFile, ListedPage, Locator,
 };
-use dlc_rows::Record;
 
 use super::ShardCursor;
 use super::section::{Content, Name, Position, Sample, Section};

@@ -28,9 +28,9 @@ mod tests;
 
 use std::ops::RangeInclusive;
 
-use dlc_protocol::source::kept::KeptColumn;
-use dlc_protocol::source::listing::{ByteRange, FilePart};
-use dlc_protocol::source::selection::Selection;
+use dlc_types::source::kept::KeptColumn;
+use dlc_types::source::listing::{ByteRange, FilePart};
+use dlc_types::source::selection::Selection;
 use serde::{Deserialize, Serialize};
 
 pub use self::server::run_if_sandboxed;

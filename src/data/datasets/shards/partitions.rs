@@ -1,8 +1,8 @@
 //! Hive partitioning: a directory named `COLUMN=VALUE` gives all rows below it that value.
 
-use dlc_protocol::source::kept::KeptType;
-use dlc_protocol::source::listing::FilePart;
 use dlc_rows::Value;
+use dlc_types::source::kept::KeptType;
+use dlc_types::source::listing::FilePart;
 use percent_encoding::percent_decode;
 
 use dlc_storage::Store;

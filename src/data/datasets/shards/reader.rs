@@ -6,8 +6,8 @@
 
 use std::io::{self, Read, Seek, SeekFrom};
 
-use dlc_protocol::source::listing::FilePart;
-use dlc_protocol::source::selection::has_compressed_name;
+use dlc_types::source::listing::FilePart;
+use dlc_types::source::selection::has_compressed_name;
 
 use super::decompression::{Codec, Decompressor, SIGNATURE_BYTES};
 use super::error::ShardError;

@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::source::kept::KeptColumn;
-use dlc_protocol::source::listing::{ListedFile, Locator};
-use dlc_protocol::source::selection::{Format, Selection};
+use dlc_types::parts::DestinationFile;
+use dlc_types::source::kept::KeptColumn;
+use dlc_types::source::listing::{ListedFile, Locator};
+use dlc_types::source::selection::{Format, Selection};
 
 use super::columns::SURVEY_ROWS;
 use super::{first_cursor, list_shard, survey};

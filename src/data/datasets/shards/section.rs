@@ -3,10 +3,10 @@
 //!
 //! A page is one message to the coordinator, so its inputs and its text are limited.
 
-use dlc_protocol::source::kept::KeptType;
-use dlc_protocol::source::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
-use dlc_protocol::source::omissions::Skipped;
 use dlc_rows::{Record, Value};
+use dlc_types::source::kept::KeptType;
+use dlc_types::source::listing::{ByteRange, PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
+use dlc_types::source::omissions::Skipped;
 use serde::{Deserialize, Serialize};
 
 use super::error::ShardError;
@@ -233,6 +233,6 @@ impl Content {
 /// several lines.
 pub(super) fn truth(text: &str) -> Option<String> {
     let label = text.trim();
-    let is_valid = (1..=dlc_protocol::outcome::TEXT_MAX).contains(&label.len());
+    let is_valid = (1..=dlc_types::outcome::TEXT_MAX).contains(&label.len());
     (is_valid && !label.contains('\n')).then(|| label.into())
 }

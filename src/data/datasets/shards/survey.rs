@@ -2,9 +2,9 @@
 //!
 //! To *resolve* a selection is to fill in the column that has the inputs.
 
-use dlc_protocol::source::kept::{KeptColumn, KeptType};
-use dlc_protocol::source::listing::FilePart;
-use dlc_protocol::source::selection::{Format, Selection};
+use dlc_types::source::kept::{KeptColumn, KeptType};
+use dlc_types::source::listing::FilePart;
+use dlc_types::source::selection::{Format, Selection};
 
 use super::error::ShardError;
 use super::kept::{Lacking, with_own_columns};

@@ -8,11 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dlc_protocol::source::kept::KeptColumn;
-use dlc_protocol::source::listing::{
-    ByteRange, FileStamp, ListedFile, PAGE_INPUTS_MAX, RelativePath,
-};
 use dlc_rows::{Record, Value};
+use dlc_types::source::kept::KeptColumn;
+use dlc_types::source::listing::{ByteRange, FileStamp, ListedFile, PAGE_INPUTS_MAX, RelativePath};
 
 use super::*;
 use crate::Listing;

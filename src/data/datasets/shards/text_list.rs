@@ -11,9 +11,9 @@ mod json_values;
 mod labelled_lines;
 mod records;
 
-use dlc_protocol::source::kept::KeptType;
-use dlc_protocol::source::listing::FilePart;
-use dlc_protocol::source::selection::{Format, Selection};
+use dlc_types::source::kept::KeptType;
+use dlc_types::source::listing::FilePart;
+use dlc_types::source::selection::{Format, Selection};
 
 use self::delimited::Fields;
 use self::head::HEAD_BYTES;

@@ -8,8 +8,8 @@
 //! A Parquet file needs no such pass, because the checksum of each data page is verified before the
 //! page is decoded.
 
-use dlc_protocol::source::listing::{Cursor, FilePart};
-use dlc_protocol::source::selection::Selection;
+use dlc_types::source::listing::{Cursor, FilePart};
+use dlc_types::source::selection::Selection;
 
 use super::error::ShardError;
 use super::reader::SectionReader;

@@ -2,9 +2,9 @@
 
 use std::num::NonZero;
 
-use dlc_protocol::source::listing::RelativePath;
-use dlc_protocol::source::selection::Format;
 use dlc_storage::SourceError;
+use dlc_types::source::listing::RelativePath;
+use dlc_types::source::selection::Format;
 
 use super::*;
 

@@ -210,7 +210,7 @@ fn every_filter_and_step_is_independent_of_the_orientation() {
 #[test]
 #[ignore = "needs downloads"]
 fn any_valid_steps_give_the_planned_tensor_or_an_error() {
-    let mut rng = dlc_protocol::types::Rng::new(5);
+    let mut rng = dlc_types::Rng::new(5);
     let mut pick = |count: usize| rng.below(count as u64) as usize;
     let roundings =
         [Rounding::Down, Rounding::Even, Rounding::HalfUp, Rounding::Up, Rounding::None];

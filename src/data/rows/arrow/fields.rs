@@ -2,7 +2,7 @@
 
 use arrow_schema::extension::{EXTENSION_TYPE_METADATA_KEY, EXTENSION_TYPE_NAME_KEY};
 use arrow_schema::{DataType, Field as ArrowField, Fields, TimeUnit as ArrowUnit};
-use dlc_protocol::source::kept::{KeptType, Representation, TimeUnit};
+use dlc_types::source::kept::{KeptType, Representation, TimeUnit};
 
 use crate::schema::{ColumnType, Field, Schema};
 

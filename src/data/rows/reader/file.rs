@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dlc_protocol::source::listing::ByteRange;
+use dlc_types::source::listing::ByteRange;
 use parquet::errors::ParquetError;
 use parquet::file::reader::{ChunkReader, Length};
 

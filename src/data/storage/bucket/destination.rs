@@ -4,9 +4,9 @@
 use std::io::Read as _;
 use std::sync::Arc;
 
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::source::listing::ByteRange;
 use dlc_tables::{Listing, Storage, StorageError, StoredFile};
+use dlc_types::parts::DestinationFile;
+use dlc_types::source::listing::ByteRange;
 
 use super::Prefix;
 use crate::s3::{Client, Download, ListedObject, Pagination, S3Error};

@@ -1,7 +1,7 @@
 //! Reads a large range of an object over several connections. One connection to S3 carries about
 //! 90 MB/s, which is less than one GPU needs.
 
-use dlc_protocol::source::listing::{ByteRange, FilePart};
+use dlc_types::source::listing::{ByteRange, FilePart};
 
 use super::Prefix;
 use crate::error::SourceError;

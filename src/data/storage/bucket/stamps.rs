@@ -3,7 +3,7 @@
 //! One LIST request covers 1,000 keys, and costs as much as 12 HEAD requests. So the keys are
 //! listed for as long as enough of them are wanted, and each remaining object gets a HEAD request.
 
-use dlc_protocol::source::listing::RelativePath;
+use dlc_types::source::listing::RelativePath;
 
 use std::collections::BTreeMap;
 

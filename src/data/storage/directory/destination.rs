@@ -9,10 +9,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_os::links::{self, IfMissing, LinkError};
-use dlc_protocol::parts::{DestinationFile, hash};
-use dlc_protocol::source::listing::ByteRange;
+use dlc_os::links;
+use dlc_os::links::{IfMissing, LinkError};
 use dlc_tables::{Listing, Storage, StorageError, StoredFile};
+use dlc_types::parts::{DestinationFile, hash};
+use dlc_types::source::listing::ByteRange;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
 

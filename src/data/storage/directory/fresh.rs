@@ -14,8 +14,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::listing::FileStamp;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::listing::FileStamp;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags};
 use rustix::io::Errno;
 

@@ -9,8 +9,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use dlc_os::progress::{self, WatchGuard};
-use dlc_protocol::source::listing::{ByteRange, FilePart, FileStamp, RelativePath};
+use dlc_os::progress;
+use dlc_os::progress::WatchGuard;
+use dlc_types::source::listing::{ByteRange, FilePart, FileStamp, RelativePath};
 use rustix::fs::{CWD, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;
 

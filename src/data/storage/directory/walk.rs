@@ -9,8 +9,8 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_protocol::source::listing::RelativePath;
-use dlc_protocol::source::patterns::compare_natural;
+use dlc_types::source::listing::RelativePath;
+use dlc_types::source::patterns::compare_natural;
 use rustix::fs::{Dir, FileType, OFlags};
 use rustix::io::Errno;
 

@@ -11,7 +11,7 @@
 
 use std::collections::HashSet;
 
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 
 use super::error::S3Error;
 use super::responses::{ListedObject, ObjectPage};

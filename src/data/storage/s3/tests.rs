@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::source::listing::{Access, ByteRange};
+use dlc_types::source::listing::{Access, ByteRange};
 use parking_lot::Mutex;
 
 use super::Client;

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport};
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
+use dlc_types::downloads::{DownloadOrder, DownloadReport};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{Resource, getrlimit};
 

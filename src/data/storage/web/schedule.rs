@@ -13,9 +13,9 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::scheduler::downloads::{DownloadOrder, DownloadReport, DownloadState};
-use dlc_protocol::source::address::redact;
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
+use dlc_types::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_types::source::address::redact;
 
 use super::body::{Body, MemoryUse};
 use super::client::{Reply, TIME_MAX};

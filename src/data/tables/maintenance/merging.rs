@@ -6,9 +6,8 @@
 
 use std::collections::VecDeque;
 
-use dlc_protocol::parts::PartName;
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::held::is_full;
+use dlc_types::parts::{PartName, is_full};
+use dlc_types::row::Row;
 
 use crate::error::WriteError;
 use crate::table::Part;

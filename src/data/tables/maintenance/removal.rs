@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use dlc_protocol::parts::PartName;
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::held::PART_BYTES;
+use dlc_types::parts::{PART_BYTES, PartName};
+use dlc_types::row::Row;
 use rangemap::RangeSet;
 
 use crate::error::WriteError;

@@ -7,8 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{IdentityKind, PartName};
+use dlc_types::failpoints;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::parts::{IdentityKind, PartName};
 use rangemap::RangeSet;
 
 use crate::error::WriteError;

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::parts::PartName;
+use dlc_types::parts::PartName;
 use rangemap::RangeSet;
 
 use crate::error::WriteError;

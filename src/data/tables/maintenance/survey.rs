@@ -14,10 +14,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{CHANGED_INPUT, IdentityKind, PartName, RunSummary};
-use dlc_protocol::results::Row;
+use dlc_types::failpoints;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{CHANGED_INPUT, IdentityKind, PartName, RunSummary};
+use dlc_types::row::Row;
 use rangemap::RangeSet;
 
 use crate::error::WriteError;

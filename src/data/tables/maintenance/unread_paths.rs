@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::parts::IdentityKind;
-use dlc_protocol::results::Row;
-use dlc_protocol::source::address::redact;
-use dlc_protocol::source::selection::{Format, literal_start};
+use dlc_types::parts::IdentityKind;
+use dlc_types::row::Row;
+use dlc_types::source::address::redact;
+use dlc_types::source::selection::{Format, literal_start};
 use rangemap::RangeSet;
 
 use crate::part::index::identity_of;

@@ -3,7 +3,7 @@
 //! An interrupted copy or a crashed file system typically damages the end of a file. The data pages
 //! are verified only when they are read, because that takes as long as reading the whole table.
 
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 use serde::{Deserialize, Serialize};
 
 use crate::environment::StorageError;

@@ -5,12 +5,12 @@ use std::marker::PhantomData;
 use std::num::NonZero;
 use std::ops::Range;
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::ModelRecord;
-use dlc_protocol::outcome::{DECODER_VERSION, Outcome, RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_protocol::parts::{Identity, IdentityKind, SourceColumns, hash};
-use dlc_protocol::results::Row;
-use dlc_protocol::source::omissions::Tally;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::ModelRecord;
+use dlc_types::outcome::{DECODER_VERSION, Outcome, RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_types::parts::{Identity, IdentityKind, SourceColumns, hash};
+use dlc_types::row::Row;
+use dlc_types::source::omissions::Tally;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -65,7 +65,7 @@ pub(crate) struct Span {
     refused_by: Option<NonZero<u16>>,
     /// Whether these are *unread rows*: error rows of inputs that could not be read. A failure to
     /// read says nothing about an image, so such a row never replaces a result.
-    #[serde(deserialize_with = "dlc_protocol::encoding::stored::since::<5, _, _>")]
+    #[serde(deserialize_with = "dlc_types::encoding::stored::since::<5, _, _>")]
     pub(crate) is_unread: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Reads ranges of a stored part, without requesting any bytes twice.
 
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::source::listing::ByteRange;
+use dlc_types::parts::DestinationFile;
+use dlc_types::source::listing::ByteRange;
 
 use crate::environment::{Storage, StorageError};
 

@@ -1,7 +1,7 @@
 //! The index of a [part](crate::part) that stays in SDFS, because its job has no destination.
 
-use dlc_protocol::outcome::RowBytes;
-use dlc_protocol::results::Row;
+use dlc_types::outcome::RowBytes;
+use dlc_types::row::Row;
 use serde::{Deserialize, Serialize};
 
 /// The index of a part in SDFS: the input index, the true label and the kept values of each row.

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::job::{BoxField, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling};
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::model::{HubCommit, ModelIdentity, ModelKey, OutputKind};
-use dlc_protocol::parts::PartsSpec;
-use dlc_protocol::source::kept::KeptType;
+use dlc_types::job::{BoxField, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling};
+use dlc_types::model::precision::Precision;
+use dlc_types::model::{HubCommit, ModelIdentity, ModelKey, OutputKind};
+use dlc_types::parts::PartsSpec;
+use dlc_types::source::kept::KeptType;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ pub(crate) struct Recipe {
     /// The digest of the model's files, for display only. Models are compared by `identity`.
     digest: String,
     /// The properties of the model that determine its rows. See
-    /// [`ModelIdentity::aspects`](dlc_protocol::model::ModelIdentity::aspects).
+    /// [`ModelIdentity::aspects`](dlc_types::model::ModelIdentity::aspects).
     pub(crate) identity: BTreeMap<String, String>,
     /// The model's commit on Hugging Face, or `None` if it did not come from there.
     pub(crate) commit: Option<HubCommit>,

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::parts::{Identity, IdentityKind};
+use dlc_types::parts::{Identity, IdentityKind};
 
 /// The maximum number of separators in a row's name that are tried as the end of its shard's path.
 const SHARD_DEPTH_MAX: usize = 64;

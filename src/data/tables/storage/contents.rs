@@ -1,8 +1,9 @@
 //! Lists the files of a destination, and groups them by kind.
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
-use dlc_protocol::source::listing::ByteRange;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::parts::{DestinationFile, PartFile, PartName};
+use dlc_types::source::listing::ByteRange;
 use serde::de::DeserializeOwned;
 
 use crate::environment::{Listing, Storage, StorageError, StoredFile};

@@ -4,7 +4,7 @@
 //! # A part never changes
 //!
 //! A reader must get the whole file that it has listed, or no file. So a part is rewritten in two
-//! steps: the writer publishes the part's next [version](dlc_protocol::parts::PartVersion), and
+//! steps: the writer publishes the part's next [version](dlc_types::parts::PartVersion), and
 //! then deletes the superseded file. Only the highest version of a part belongs to the table, and
 //! the next writer deletes the lower versions that a crash has left.
 //!
@@ -18,12 +18,13 @@
 
 use std::collections::VecDeque;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::ModelRecord;
-use dlc_protocol::parts::{DestinationFile, PartFile, PartName, SourceColumns, hash};
-use dlc_protocol::results::Row;
-use dlc_protocol::source::listing::ByteRange;
+use dlc_types::failpoints;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::job::OutputSpec;
+use dlc_types::model::ModelRecord;
+use dlc_types::parts::{DestinationFile, PartFile, PartName, SourceColumns, hash};
+use dlc_types::row::Row;
+use dlc_types::source::listing::ByteRange;
 
 use crate::environment::TableLayout;
 use crate::error::WriteError;
@@ -31,9 +32,8 @@ use crate::orders::WriterOrders;
 use crate::part::index::{Lengths, PartIndex};
 use crate::settings::recipe::describe_lengths;
 use crate::storage::batches::Batches;
-use crate::table::manifest;
 use crate::table::table_lease::TableLease;
-use crate::table::{Part, Table, common_columns, widen};
+use crate::table::{Part, Table, common_columns, manifest, widen};
 
 /// The maximum number of parts that are decoded at once, each in a sandbox process of its own.
 pub(crate) const DECODED_PARTS_MAX: usize = 8;

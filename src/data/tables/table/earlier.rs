@@ -8,8 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{Identity, IdentityKind, InputState, NamedIdentity, Verdict};
+use dlc_types::failpoints;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::parts::{Identity, IdentityKind, InputState, NamedIdentity, Verdict};
 use rangemap::RangeSet;
 
 use crate::part::index::{ShardId, Span};

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use dlc_protocol::parts::{DestinationFile, PartFile};
-use dlc_protocol::source::listing::ByteRange;
+use dlc_types::parts::{DestinationFile, PartFile};
+use dlc_types::source::listing::ByteRange;
 
 use crate::error::WriteError;
 use crate::part::announced_index_bytes;

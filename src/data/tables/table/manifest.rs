@@ -4,8 +4,9 @@
 //! of the whole destination, the table's settings if the lease file is lost, and which parts are
 //! missing.
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::parts::{DestinationFile, MissingParts, PartFile, RunSummary};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::parts::{DestinationFile, MissingParts, PartFile, RunSummary};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};

@@ -30,10 +30,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{DestinationFile, MissingParts, PartName, PartsSummary, RunSummary};
-use dlc_protocol::source::listing::ByteRange;
-use dlc_protocol::types::Time;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::parts::{DestinationFile, MissingParts, PartName, PartsSummary, RunSummary};
+use dlc_types::source::listing::ByteRange;
+use dlc_types::{Time, failpoints};
 use serde::{Deserialize, Serialize};
 
 use crate::environment::{Storage, StorageError};

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use dlc_protocol::model::{HubCommit, ModelSlot};
-use dlc_protocol::parts::{DestinationFile, MissingParts, PartFile};
-use dlc_protocol::source::listing::ByteRange;
-use dlc_protocol::types::Time;
+use dlc_types::Time;
+use dlc_types::model::{HubCommit, ModelSlot};
+use dlc_types::parts::{DestinationFile, MissingParts, PartFile};
+use dlc_types::source::listing::ByteRange;
 
 use crate::environment::{Environment, Storage, StorageError};
 use crate::error::WriteError;

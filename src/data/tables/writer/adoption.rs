@@ -5,11 +5,11 @@
 //! determines the name of each part, so a new writer adopts no part a second time. A new writer
 //! deletes the parts that are still staged, and their rows are computed again.
 
-use dlc_protocol::encoding::stored::Stored as _;
-use dlc_protocol::parts::{DestinationFile, PartFile, PartName};
-use dlc_protocol::results::{PartKind, Row};
-use dlc_protocol::source::listing::ByteRange;
-use dlc_protocol::types::{Blob, BlobId, Digest};
+use dlc_types::encoding::stored::Stored as _;
+use dlc_types::parts::{DestinationFile, PartFile, PartKind, PartName};
+use dlc_types::row::Row;
+use dlc_types::source::listing::ByteRange;
+use dlc_types::{Blob, BlobId, Digest};
 
 use crate::environment::{Environment, StorageError};
 use crate::error::WriteError;

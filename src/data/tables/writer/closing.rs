@@ -1,7 +1,7 @@
 //! Ends a run: brings the table into its final state, writes the manifest, and releases the [table
 //! lease](crate::table::table_lease).
 
-use dlc_protocol::parts::{DestinationFile, PartFile};
+use dlc_types::parts::{DestinationFile, PartFile};
 
 use crate::error::WriteError;
 use crate::maintenance::merging::Merging;
@@ -10,9 +10,8 @@ use crate::maintenance::replacement::Replacement;
 use crate::maintenance::survey::{Findings, Survey};
 use crate::orders::{Completion, Goal};
 use crate::storage::contents::{IfForeign, Lister};
-use crate::table::Part;
 use crate::table::destination::{Destination, Editor};
-use crate::table::manifest;
+use crate::table::{Part, manifest};
 
 /// The stages of closing a table, in the order in which they run. A job that has not completed
 /// leaves out `Surveying` and `Merging`.

@@ -6,8 +6,9 @@
 
 use std::collections::VecDeque;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{PartFile, PartName, SourceColumns};
+use dlc_types::failpoints;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::parts::{PartFile, PartName, SourceColumns};
 
 use crate::error::WriteError;
 use crate::maintenance::removal::Removal;

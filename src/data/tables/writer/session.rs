@@ -4,19 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::parts::{DestinationFile, Opened, PartName, PartsSummary};
-use dlc_protocol::types::Time;
+use dlc_types::failpoints::Failpoint;
+use dlc_types::parts::{DestinationFile, Opened, PartName, PartsSummary};
+use dlc_types::{Time, failpoints};
 
 use crate::environment::StorageError;
 use crate::error::WriteError;
 use crate::orders::{Goal, PendingPart, WriterOrders};
 use crate::storage::batches::Batches;
-use crate::table::common_columns;
 use crate::table::destination::{Destination, Editor};
 use crate::table::earlier::EarlierRows;
-use crate::table::manifest;
 use crate::table::table_lease::{TABLE_LEASE_TIME, TableLease};
+use crate::table::{common_columns, manifest};
 use crate::writer::adoption::{Adopted, adopt};
 use crate::writer::closing::Closing;
 use crate::writer::opening::Opening;

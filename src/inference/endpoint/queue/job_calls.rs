@@ -20,10 +20,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dlc_model::postprocess::answer;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::scheduler::calls::Usage;
-use dlc_protocol::scheduler::input_set::InputSet;
+use dlc_types::InputSet;
+use dlc_types::calls::Usage;
+use dlc_types::failure::LoadFailure;
+use dlc_types::outcome::Outcome;
 
 use super::{Attempt, Collected, FinishedCall, Ticket};
 use crate::image::Image;

@@ -1,8 +1,8 @@
 //! Runs the queue against scripted servers, in virtual time.
 
 use dlc_image::{InputImage, Layout, Samples};
-use dlc_protocol::types::Digest;
 use dlc_rows::Value;
+use dlc_types::Digest;
 
 use super::*;
 use crate::Prompt;

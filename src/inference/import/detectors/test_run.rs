@@ -10,9 +10,10 @@ use dlc_model::onnx;
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_model::weights::WeightsFile;
 use dlc_os::terminal::detail;
-use dlc_protocol::encoding::json::{self, JsonKind};
 use dlc_runners::RawRunner;
 use dlc_runners::findings::Subject;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde::{Deserialize, Serialize};
 
 use super::evidence::{Evidence, ObservedOutput};

@@ -5,7 +5,8 @@
 
 use dlc_model::manifest::{Detector, Layout, Role, YoloHead};
 use dlc_model::onnx::GraphInfo;
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 
 use super::error::DetectorError;
 use super::evidence::{Evidence, Found, ObservedOutput};

@@ -14,7 +14,7 @@ use dlc_model::weights::WeightsFile;
 use dlc_os::file_lock::FileLock;
 use dlc_os::signals::Interruptible;
 use dlc_os::{atomic_file, cache, progress};
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 
 use super::error::ExportError;
 use crate::copies::EXPORTS;

@@ -92,7 +92,7 @@ pub(super) fn confident_boxes(
 
 #[cfg(test)]
 mod tests {
-    use dlc_protocol::model::OutputKind;
+    use dlc_types::model::OutputKind;
 
     use super::*;
 

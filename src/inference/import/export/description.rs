@@ -8,23 +8,24 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use dlc_model::manifest::{Activation, InputSpec, Manifest, Output, Role, TextEncoder};
-use dlc_model::onnx::{self, Ending, GraphInfo, GraphOutput, InputForm};
+use dlc_model::onnx;
+use dlc_model::onnx::{Ending, GraphInfo, GraphOutput, InputForm};
 use dlc_model::vector::is_distribution;
 use dlc_model::weights::{WeightsCache, WeightsFile};
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::model::OutputKind;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::model::OutputKind;
 use serde::Deserialize;
 
 use super::compare::Prediction;
 use super::error::{ExportError, invalid};
-use crate::copies;
 use crate::detectors::{self, DetectorSettings, Evidence};
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};
 use crate::exporters::ExportMetadata;
 use crate::prepare::{PrepareError, PreparedModel, check_size_input, imagenet_labels};
 use crate::preprocessor::Preprocessing;
-use crate::roles;
 use crate::tasks::{TaskError, UnclearTask, check_unsorted};
+use crate::{copies, roles};
 
 const DESCRIPTION_FILE: &str = "description.json";
 /// Size limit of the test images and of Python's results for them, all together, which the

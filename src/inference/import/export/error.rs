@@ -9,9 +9,9 @@ use dlc_model::onnx::OnnxError;
 use dlc_os::cache::CacheError;
 use dlc_os::signals::Interrupted;
 use dlc_os::units::format_bytes;
-use dlc_protocol::scheduler::failure::Failure;
 use dlc_runners::DeviceError;
 use dlc_tokenizer::TokenizerError;
+use dlc_types::failure::Failure;
 
 use super::compare::Mismatch;
 use crate::conflict::Conflict;

@@ -11,8 +11,8 @@ use dlc_os::fetch;
 use dlc_os::process::TiedChild;
 use dlc_os::progress::StepClock;
 use dlc_os::signals::Interruptible;
-use dlc_protocol::types::Digest;
 use dlc_sandbox::{NOT_STARTED_STATUS, OWN_PROGRAM};
+use dlc_types::Digest;
 
 use super::checkpoint::Checkpoint;
 use super::confinement::{self, Installation, Interpreter};

@@ -26,9 +26,9 @@ use std::path::Path;
 
 use dlc_model::weights::{WeightsCache, WeightsFile};
 use dlc_os::progress;
-use dlc_protocol::model::{HubCommit, OutputKind};
-use dlc_protocol::types::Digest;
 use dlc_tokenizer::TokenizerError;
+use dlc_types::Digest;
+use dlc_types::model::{HubCommit, OutputKind};
 use dlc_weights::{Tensors, Unsupported};
 use flate2::read::GzDecoder;
 use serde::Deserialize;

@@ -7,9 +7,10 @@ use std::path::Path;
 use dlc_model::linear::{LinearHead, stack_rows};
 use dlc_os::dirs;
 use dlc_os::progress::StepClock;
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::model::ModelOrigin;
 use dlc_tokenizer::TEXT_BYTES_MAX;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::model::ModelOrigin;
 
 use super::cache::Entry;
 use super::checkpoint::{Checkpoint, read_json};

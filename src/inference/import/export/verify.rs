@@ -23,16 +23,18 @@ use dlc_image::{InputImage, InputSpec, Layout, Samples, View, isolated};
 use dlc_model::backend::Device;
 use dlc_model::compare::record_max;
 use dlc_model::manifest::{Manifest, Role};
-use dlc_model::postprocess::classification::{self, USUAL_TOP};
-use dlc_model::postprocess::{OutputRequest, StopSignal, detection, embedding, maps};
+use dlc_model::postprocess::classification::USUAL_TOP;
+use dlc_model::postprocess::{
+    OutputRequest, StopSignal, classification, detection, embedding, maps,
+};
 use dlc_model::tensor::{InputTensor, NamedTensors};
 use dlc_model::weights::WeightsFile;
 use dlc_predictor::decoder::Isolation;
 use dlc_predictor::{Predictor, RowSpec};
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::model::precision::Precision;
-use dlc_protocol::outcome::Outcome;
 use dlc_runners::ModelLoader;
+use dlc_types::model::OutputKind;
+use dlc_types::model::precision::Precision;
+use dlc_types::outcome::Outcome;
 
 use super::compare::{self, Mismatch, Prediction};
 use super::description::{Sample, read, read_floats};

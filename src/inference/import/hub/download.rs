@@ -10,7 +10,7 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dlc_os::progress;
 use dlc_os::signals::Interruptible;
-use dlc_protocol::source::address::redact;
+use dlc_types::source::address::redact;
 use indicatif::ProgressBar;
 use url::Url;
 

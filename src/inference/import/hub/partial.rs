@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dlc_os::cache;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 use url::Url;
 
 /// How long a file waits for a command that continues its download.

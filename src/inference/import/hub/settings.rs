@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dlc_os::dirs;
-use dlc_protocol::source::address::redact;
+use dlc_types::source::address::redact;
 
 const ENDPOINT: &str = "https://huggingface.co";
 const STALL_SECONDS_MIN: u64 = 30;

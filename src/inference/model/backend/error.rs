@@ -1,8 +1,8 @@
 //! The errors of inference backends. They are serializable, so that they keep their type when they
 //! leave a sandbox process.
 
-use dlc_protocol::types::Digest;
 use dlc_sandbox::SandboxError;
+use dlc_types::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::{GpuError, Runtime};

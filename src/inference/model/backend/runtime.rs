@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use dlc_protocol::model::precision::Arithmetic;
+use dlc_types::model::precision::Arithmetic;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::Architecture;

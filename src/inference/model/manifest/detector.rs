@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use dlc_protocol::job::BoxField;
+use dlc_types::job::BoxField;
 use serde::{Deserialize, Serialize};
 
 use super::is_default;

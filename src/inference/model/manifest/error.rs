@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::str::Utf8Error;
 
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::types::{ModelFile, ModelName};
+use dlc_types::model::OutputKind;
+use dlc_types::{ModelFile, ModelName};
 
 use super::MANIFEST_VERSION;
 use crate::document::TooManyValues;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blake3::Hasher;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 
 use super::protobuf::{Value, fields, get_bytes, get_repeated};
 use super::schema::{

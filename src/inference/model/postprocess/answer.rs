@@ -2,10 +2,10 @@
 //!
 //! No tensors are involved, so there is no [`Postprocessor`](super::Postprocessor).
 
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::source::kept::KeptType;
 use dlc_rows::{Column, ColumnType, Record, Schema, Value};
+use dlc_types::job::OutputSpec;
+use dlc_types::outcome::Outcome;
+use dlc_types::source::kept::KeptType;
 
 use super::extras::FIRST_POSITION_MIN;
 

@@ -4,12 +4,12 @@
 use std::collections::HashSet;
 
 use dlc_image::Geometry;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::Row;
 use dlc_rows::{Column, ColumnType, Floats, Record, Schema, Value};
+use dlc_types::job::OutputSpec;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
+use dlc_types::row::Row;
 use serde::{Deserialize, Serialize};
 
 use super::budget::Budget;

@@ -11,9 +11,9 @@ mod suppression;
 pub mod tiles;
 
 use dlc_image::{Geometry, Padding, Plan};
-use dlc_protocol::job::{BoxField, OutputSpec};
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::{Column, ColumnType, Floats, Record, Schema, Value};
+use dlc_types::job::{BoxField, OutputSpec};
+use dlc_types::outcome::Outcome;
 
 pub(crate) use self::bounds::iou;
 use self::bounds::{clip, enclose};

@@ -1,10 +1,10 @@
 //! Rows with an embedding, and no labels.
 
 use dlc_image::Geometry;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::{Outcome, RESULT_BYTES_MAX};
 use dlc_rows::{Column, ColumnType, Floats, Record, Schema, Value};
+use dlc_types::job::OutputSpec;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX};
 
 use super::budget::Budget;
 use super::{OutputError, Postprocessor, StopSignal, finite_values, tensor};

@@ -10,9 +10,9 @@
 use std::collections::BTreeSet;
 
 use dlc_image::metadata::FileMetadata;
-use dlc_protocol::job::{EXTRA_MODELS_MAX, ExtraColumn, OutputSpec};
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::{Column, ColumnType, Record, Value};
+use dlc_types::job::{EXTRA_MODELS_MAX, ExtraColumn, OutputSpec};
+use dlc_types::outcome::Outcome;
 
 use super::schema;
 

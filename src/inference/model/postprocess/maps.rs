@@ -11,12 +11,12 @@ mod grid;
 
 use std::cmp::Reverse;
 
-use dlc_image::maps::{self, Bits, Map};
-use dlc_image::{Geometry, Plan};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
+use dlc_image::maps::{Bits, Map};
+use dlc_image::{Geometry, Plan, maps};
 use dlc_rows::{Column, ColumnType, Record, Schema, Value};
+use dlc_types::job::OutputSpec;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
 use ndarray::{Array3, Axis};
 
 pub use self::drawing::{Area, class_color, draw, legend};

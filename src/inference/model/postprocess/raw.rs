@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use dlc_image::Geometry;
-use dlc_protocol::job::{OutputSpec, SelectedOutput};
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::{Column, ColumnType, Floats, Record, Schema, Value};
+use dlc_types::job::{OutputSpec, SelectedOutput};
+use dlc_types::outcome::Outcome;
 
 use super::budget::Budget;
 use super::{OutputError, Postprocessor, StopSignal, tensor};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::num::NonZero;
 
 use dlc_image::Plan;
-use dlc_protocol::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::RESULT_BYTES_MAX;
-use dlc_protocol::text::positive;
+use dlc_types::job::{BoxField, ExtraColumn, OutputSpec, SelectedOutput, Tiling};
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::RESULT_BYTES_MAX;
+use dlc_types::text::positive;
 use schemars::JsonSchema;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};

@@ -2,8 +2,8 @@
 
 use std::num::NonZero;
 
-use dlc_protocol::metrics::accuracy::Accuracy;
-use dlc_protocol::results::Row;
+use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::row::Row;
 use ndarray::array;
 use serde_json::{Value, json};
 
@@ -196,7 +196,7 @@ fn a_regression_has_all_its_digits_in_csv_and_no_embedding() {
     );
     let spec = resolve(&OutputRequest::default(), &model).unwrap();
     let layout = dlc_rows::TableLayout::new(dlc_rows::TableFormat::Csv, schema(&spec)).unwrap();
-    let key = dlc_protocol::model::ModelKey::new(model.name, dlc_protocol::types::Digest::of(b""));
+    let key = dlc_types::model::ModelKey::new(model.name, dlc_types::Digest::of(b""));
     let mut table = dlc_rows::TableWriter::new(Vec::new(), layout, &key);
     let values = [3.2e-7, 66.25].map(dlc_rows::Value::Float);
     let outcome = dlc_rows::Record(values.into()).encode();
@@ -438,7 +438,7 @@ fn a_raised_signal_stops_a_postprocessor() {
 /// Merges `count` boxes in a tiled image of 6,400 x 6,400 pixels, and returns how many remain.
 /// `corners` maps the index of a box to its corners.
 fn merge(count: u32, corners: impl Fn(f32) -> [f32; 4]) -> Result<usize, OutputError> {
-    let tiling = dlc_protocol::job::Tiling { size: 100, overlap: 0 };
+    let tiling = dlc_types::job::Tiling { size: 100, overlap: 0 };
     let mut tiles = detection::tiles::Tiles::new(Geometry::new(6_400, 6_400), tiling);
     // The last region is the whole image.
     while tiles.remaining().len() > 1 {

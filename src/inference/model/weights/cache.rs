@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use dlc_os::atomic_file::AtomicFile;
 use dlc_os::links;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
 
 use super::WeightsFile;
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use dlc_image::View;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::{ExtraModel, Manifest};
-use dlc_model::postprocess;
-use dlc_model::weights::{self, WeightsFile};
-use dlc_protocol::model::precision::Precision;
+use dlc_model::weights::WeightsFile;
+use dlc_model::{postprocess, weights};
 use dlc_rows::{Record, Value};
+use dlc_types::model::precision::Precision;
 
 use super::{BatchError, LoadedModel, PassContext, RowSpec};
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use dlc_image::{InputImage, Padding, Samples, View};
 use dlc_model::manifest::LABELS_MAX;
-use dlc_model::postprocess::detection::{self, DEFAULT_THRESHOLD};
-use dlc_model::postprocess::{StopSignal, maps};
+use dlc_model::postprocess::detection::DEFAULT_THRESHOLD;
+use dlc_model::postprocess::{StopSignal, detection, maps};
 use dlc_model::tensor::NamedTensors;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::{Record, Value};
+use dlc_types::job::OutputSpec;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
 
 use crate::model::{LoadedModel, RowSpec};
 

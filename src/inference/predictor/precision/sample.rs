@@ -3,11 +3,12 @@
 
 use std::fmt;
 
-use dlc_model::compare::{self, BoxLimits, BoxMatch, Mismatch, Position, Prediction, record_max};
+use dlc_model::compare;
+use dlc_model::compare::{BoxLimits, BoxMatch, Mismatch, Position, Prediction, record_max};
 use dlc_model::postprocess::{classification, detection, embedding, maps};
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::Record;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
 
 use super::reference::{BoxThresholds, Reference, numbers_in};
 

@@ -9,8 +9,8 @@ use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_model::weights::WeightsFile;
-use dlc_protocol::model::precision::Precision;
 use dlc_sandbox::SandboxError;
+use dlc_types::model::precision::Precision;
 
 use super::*;
 use crate::Predictor;

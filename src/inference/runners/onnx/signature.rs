@@ -7,7 +7,7 @@ use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::GraphInfo;
 use dlc_model::tensor::{NamedTensors, Tensor};
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 use ort::session::Session;
 use ort::value::DynValue;
 

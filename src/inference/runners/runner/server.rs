@@ -108,13 +108,12 @@ pub fn serve_model<M: Model>(
         Some(model) => run_round(model, &options.normalization, request),
         None => {
             let LoadRequest { range, digest, measurements } =
-                dlc_protocol::decode(&request.message)
-                    .map_err(|_| SandboxError::MalformedMessage)?;
+                dlc_types::decode(&request.message).map_err(|_| SandboxError::MalformedMessage)?;
             let file = file.lock().take().expect("the node ends a runner whose load has failed");
             let weights = WeightsFile::new(file, range).with_digest(digest);
             let model = load(Load { weights, measurements })?;
             let model = loaded.get_or_init(|| model);
-            Ok(dlc_protocol::encode(&(model.readiness(), model.measurements())))
+            Ok(dlc_types::encode(&(model.readiness(), model.measurements())))
         }
     };
     // While a GPU computes one request, the images of the next request are converted to input
@@ -127,8 +126,7 @@ fn run_round(
     normalization: &Normalization,
     Request { message, mut shared }: Request,
 ) -> Result<Vec<u8>, BackendError> {
-    let round: Round =
-        dlc_protocol::decode(&message).map_err(|_| SandboxError::MalformedMessage)?;
+    let round: Round = dlc_types::decode(&message).map_err(|_| SandboxError::MalformedMessage)?;
     let mut list = Vec::with_capacity(round.images.len());
     for &(layout, length) in &round.images {
         let bytes = shared.split_off(..length).ok_or(SandboxError::MalformedMessage)?;
@@ -141,7 +139,7 @@ fn run_round(
         Response::CpuTime => {
             let started = process_cpu_time();
             model.run(images, &outputs)?;
-            dlc_protocol::encode(&(process_cpu_time() - started))
+            dlc_types::encode(&(process_cpu_time() - started))
         }
     })
 }

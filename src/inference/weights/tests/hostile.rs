@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 use test_support::checkpoints::{Member, STATE_DICT, bombs, dict, members, tensor, text, zip};
 
 use super::write;

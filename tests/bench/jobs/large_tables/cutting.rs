@@ -4,17 +4,17 @@
 //! with one exception: their indexes claim the size of a full part, so that a rerun does not merge
 //! them. A tiny part that a job rewrites gets its true size, and may then be merged.
 
-use dlc_model::postprocess::{self, embedding};
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::outcome::RowBytes;
-use dlc_protocol::parts::{DestinationFile, PartName};
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::held::{PART_BYTES, PartFormat, TableFormat};
-use dlc_protocol::types::{Digest, ModelName};
+use dlc_model::postprocess;
+use dlc_model::postprocess::embedding;
 use dlc_rows::{TableWriter, decode_parquet};
 use dlc_tables::part::{decode_part, encode_part, read_model_record};
 use dlc_tables::{Cause, Encoder, TableLayout};
+use dlc_types::job::OutputSpec;
+use dlc_types::model::ModelKey;
+use dlc_types::outcome::RowBytes;
+use dlc_types::parts::{DestinationFile, PART_BYTES, PartFormat, PartName, TableFormat};
+use dlc_types::row::Row;
+use dlc_types::{Digest, ModelName};
 use rayon::prelude::*;
 use test_support::minio::Minio;
 

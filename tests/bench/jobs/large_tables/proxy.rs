@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 
 const LATENCY: Duration = Duration::from_millis(30);
 const SLOW_DOWN: &str = "<Error><Code>SlowDown</Code></Error>";

@@ -10,10 +10,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dlc_membership::{ExchangeError, ExchangeId, Output};
-use dlc_protocol::encode_datagram;
-use dlc_protocol::membership::{Datagram, MembershipReply, MembershipRequest};
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::encode_datagram;
+use dlc_messages::membership::{Datagram, MembershipReply, MembershipRequest};
 use dlc_transport::secure::DatagramSessions;
+use dlc_types::{NodeId, Time};
 
 use super::{Cluster, ProcessState, millis};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::types::{NodeId, Time};
+use dlc_types::{NodeId, Time};
 
 use super::Cluster;
 

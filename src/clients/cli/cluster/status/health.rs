@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use dlc_protocol::client::{EventTopic, MemberInfo, RecordedEvent, Role};
-use dlc_protocol::types::{MemberState, NodeId, WallTime};
+use dlc_messages::client::{EventTopic, MemberInfo, RecordedEvent, Role};
+use dlc_types::{MemberState, NodeId, WallTime};
 use serde::Serialize;
 
 /// How long a member that has gone is still shown, unless it is still a Raft voter.

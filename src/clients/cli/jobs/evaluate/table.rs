@@ -18,12 +18,12 @@ use dlc_model::postprocess;
 use dlc_model::postprocess::{classification, detection};
 use dlc_os::progress;
 use dlc_os::terminal::counted;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::TEXT_MAX;
-use dlc_protocol::results::{Row, RowImage};
-use dlc_protocol::source::address::redact;
-use dlc_protocol::source::scheme::{SchemeError, check_scheme};
+use dlc_types::job::OutputSpec;
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::TEXT_MAX;
+use dlc_types::row::{Row, RowImage};
+use dlc_types::source::address::redact;
+use dlc_types::source::scheme::{SchemeError, check_scheme};
 
 pub(crate) use self::columns::find_output;
 pub(crate) use self::dataset::LabelledDataset;

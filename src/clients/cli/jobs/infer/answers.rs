@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use dlc_client::Client;
-use dlc_client::jobs::{self, IfIncomplete};
+use dlc_client::jobs::IfIncomplete;
+use dlc_client::{Client, jobs};
 use dlc_model::postprocess;
 use dlc_os::terminal::{counted, notice};
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
 
 use crate::jobs::wait;
 use crate::output::table_output::TablePath;

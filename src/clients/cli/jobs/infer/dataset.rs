@@ -22,16 +22,16 @@ use dlc_client::datasets::TemporaryDataset;
 use dlc_client::jobs::Unshared;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_datasets::{Labels, ResultTable, SavedTable, Source};
+use dlc_messages::client::Refusal;
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
-use dlc_protocol::client::Refusal;
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::scheme::{SchemeError, check_scheme};
-use dlc_protocol::source::selection::{
-    Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob, split_root,
-};
 use dlc_storage::names::has_image_extension;
 use dlc_storage::{Glob, Root, RootError, Store};
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::scheme::{SchemeError, check_scheme};
+use dlc_types::source::selection::{
+    Format, Selection, UPLOADED_BYTES_MAX, join_glob, split_glob, split_root,
+};
 
 use crate::error::Failure;
 use crate::{CommandError, NodeKind};

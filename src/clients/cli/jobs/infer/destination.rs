@@ -9,14 +9,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_messages::client::{JobStatus, JobSummary, Refusal};
 use dlc_os::atomic_file::WriteError;
-use dlc_os::links::{self, LinkError};
+use dlc_os::links::LinkError;
 use dlc_os::terminal::{counted, notice};
-use dlc_os::{parent, progress};
-use dlc_protocol::client::{JobStatus, JobSummary, Refusal};
-use dlc_protocol::parts::DestinationFile;
-use dlc_protocol::source::address::{is_in_bucket, normalize_root};
-use dlc_protocol::types::JobId;
+use dlc_os::{links, parent, progress};
+use dlc_types::JobId;
+use dlc_types::parts::DestinationFile;
+use dlc_types::source::address::{is_in_bucket, normalize_root};
 
 use super::UsageError;
 use super::submission::Submission;

@@ -7,7 +7,8 @@ use std::sync::OnceLock;
 use dlc_client::jobs::request::RowOptions;
 use dlc_endpoint::{BaseUrl, DEFAULT_SIDE, Prompt, REQUESTS_MAX, ServerError, check_name};
 use dlc_model::postprocess::OutputRequest;
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde_json::{Map, Value};
 
 use crate::NodeKind;

@@ -1,4 +1,4 @@
-//! Submits a job with `--out DIR/` together with its [`Landmark`](dlc_protocol::parts::Landmark),
+//! Submits a job with `--out DIR/` together with its [`Landmark`](dlc_types::parts::Landmark),
 //! and decides who removes the client's marker.
 //!
 //! The job needs the marker until its table is open. The nodes that see the marker then remove it,
@@ -7,15 +7,15 @@
 
 use std::time::{Duration, Instant};
 
-use dlc_client::jobs::{self, ClientView, PreparedJob};
-use dlc_client::{Client, ClientError};
+use dlc_client::jobs::{ClientView, PreparedJob};
+use dlc_client::{Client, ClientError, jobs};
+use dlc_messages::client::JobSummary;
+use dlc_messages::scheduler::writer::PartsProgress;
 use dlc_os::signals::Interruptible;
 use dlc_os::terminal::notice;
-use dlc_protocol::client::JobSummary;
-use dlc_protocol::job::SinkSpec;
-use dlc_protocol::parts::PartsProgress;
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
+use dlc_types::job::SinkSpec;
+use dlc_types::source::address::is_in_bucket;
 
 use super::destination::DestinationError;
 use crate::jobs::wait;

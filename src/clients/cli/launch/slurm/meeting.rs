@@ -236,7 +236,7 @@ fn enter(parent: &Path, task: &Task) -> io::Result<PathBuf> {
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
-    use dlc_protocol::types::Digest;
+    use dlc_types::Digest;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use dlc_client::{Client, jobs};
 use dlc_model::backend::Device;
 use dlc_model::postprocess::embedding;
 use dlc_predictor::{Predictor, RowSpec};
-use dlc_protocol::model::precision::Precision;
+use dlc_types::model::precision::Precision;
 use serde_json::json;
 
 use super::package::Package;

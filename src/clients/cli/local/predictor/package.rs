@@ -6,14 +6,14 @@
 
 use std::io::{self, Read, Write};
 
+use dlc_messages::PROTOCOL_VERSION;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::embedding;
 use dlc_model::weights::WeightsFile;
 use dlc_predictor::RowSpec;
-use dlc_protocol::PROTOCOL_VERSION;
-use dlc_protocol::model::precision::Precision;
 use dlc_rows::Schema;
+use dlc_types::model::precision::Precision;
 
 use super::PredictorError;
 use crate::local::frames::{read_frame, read_length, write_frame, write_length};
@@ -39,8 +39,7 @@ impl Package {
     }
 
     pub(super) fn write(&self, output: &mut impl Write) -> io::Result<()> {
-        let rows =
-            dlc_protocol::encode(&(&self.spec.output, self.precision, self.embedding_length));
+        let rows = dlc_types::encode(&(&self.spec.output, self.precision, self.embedding_length));
         let labels = self.spec.labels.as_deref().map(LabelSet::to_bytes).unwrap_or_default();
         let frames = [&vec![PROTOCOL_VERSION], &self.manifest.to_bytes(), &rows, &labels];
         frames.into_iter().try_for_each(|frame| write_frame(output, frame))?;
@@ -56,7 +55,7 @@ impl Package {
         }
         let manifest = Manifest::parse(&read_frame(input)?, "").or(Err(OtherRelease))?;
         let (output, precision, embedding_length) =
-            dlc_protocol::decode(&read_frame(input)?).or(Err(OtherRelease))?;
+            dlc_types::decode(&read_frame(input)?).or(Err(OtherRelease))?;
         let labels = match &read_frame(input)?[..] {
             [] => None,
             labels => Some(LabelSet::parse(labels).ok_or(OtherRelease)?.into()),

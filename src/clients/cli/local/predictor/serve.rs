@@ -22,10 +22,10 @@ use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_model::backend::Device;
 use dlc_os::{compute_threads, parent, terminal};
 use dlc_predictor::{ImageFile, Predictor, decoder};
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::source::listing::RelativePath;
-use dlc_protocol::text::positive;
 use dlc_storage::{Root, SourceError, Store as _};
+use dlc_types::outcome::Outcome;
+use dlc_types::source::listing::RelativePath;
+use dlc_types::text::positive;
 
 use super::package::Package;
 use super::{PredictorError, loader};

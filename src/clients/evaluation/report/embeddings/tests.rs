@@ -1,11 +1,11 @@
 //! The report of embeddings, as its reader sees it.
 
 use dlc_model::postprocess::embedding;
-use dlc_protocol::job::OutputSpec;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::results::Row;
-use dlc_protocol::types::Rng;
 use dlc_rows::Floats;
+use dlc_types::Rng;
+use dlc_types::job::OutputSpec;
+use dlc_types::outcome::Outcome;
+use dlc_types::row::Row;
 
 use crate::report;
 use crate::tests::summary;

@@ -1,4 +1,4 @@
-//! Lists the [blobs](dlc_protocol::types::Blob) at startup, from their directory entries alone.
+//! Lists the [blobs](dlc_types::Blob) at startup, from their directory entries alone.
 //!
 //! The blobs are spread over subdirectories, the blob store's shards.
 //!
@@ -8,7 +8,7 @@ use std::fs::{self, DirEntry};
 use std::path::Path;
 use std::thread::Builder;
 
-use dlc_protocol::types::BlobId;
+use dlc_types::BlobId;
 
 use super::{BlobStore, DiskError, io_error, list_directory, parse_blob_id};
 

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use dlc_protocol::raft::Payload;
-use dlc_protocol::types::{NodeId, ServerId, StorageId, Term};
+use dlc_messages::raft::Payload;
+use dlc_types::{NodeId, ServerId, StorageId, Term};
 
 use super::*;
 use crate::config::NameSource;

@@ -1,18 +1,19 @@
 //! Lists a job's root: asks a node that can read it for one page at a time.
 //!
 //! The nodes may have different copies of a dataset. The job should have the files that its user
-//! sees, so the [client's node](dlc_protocol::job::JobSpec::client_node) lists whenever it can.
+//! sees, so the [client's node](dlc_types::job::JobSpec::client_node) lists whenever it can.
 //!
-//! The log has the cursor, so any node can continue for any leader. See [`dlc_protocol::source::listing`].
+//! The log has the cursor, so any node can continue for any leader. See [`dlc_types::source::listing`].
 //! The shards that the listing finds are left to [`shard_reads`](super::shard_reads).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::source::listing::{Access, Cursor, CursorId, ListRequest, PAGE_SHARDS_MAX};
-use dlc_protocol::types::{Digest, JobId, NodeId, Time};
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::scheduler::listing::ListRequest;
+use dlc_types::source::listing::{Access, Cursor, CursorId, PAGE_SHARDS_MAX};
+use dlc_types::{Digest, JobId, NodeId, Time};
 
 use crate::Retransmitter;
 use crate::leader::context::Context;

@@ -7,13 +7,11 @@
 use std::slice::Iter;
 use std::time::Duration;
 
-use dlc_protocol::parts::{
-    CHANGED_INPUT, Identity, IdentityKind, InputState, LookupReply, LookupRequest, NamedIdentity,
-    Verdict,
-};
-use dlc_protocol::source::address::redact;
-use dlc_protocol::source::listing::{ListedFile, ListedPage, scale};
-use dlc_protocol::types::{Digest, JobId};
+use dlc_messages::scheduler::writer::{LookupReply, LookupRequest};
+use dlc_types::parts::{CHANGED_INPUT, Identity, IdentityKind, InputState, NamedIdentity, Verdict};
+use dlc_types::source::address::redact;
+use dlc_types::source::listing::{ListedFile, ListedPage, scale};
+use dlc_types::{Digest, JobId};
 use rangemap::RangeSet;
 
 use crate::Retransmitter;

@@ -6,15 +6,15 @@
 
 use std::collections::BTreeMap;
 
-use dlc_protocol::parts::{LookupReply, LookupRequest};
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::scheduler::splits::{LoggedSplit, RangeSummary, ReadReply, SplitContent};
-use dlc_protocol::source::kept;
-use dlc_protocol::source::listing::{
-    Cursor, CursorId, ListedFile, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, ReadId,
-    WITNESSES_MAX,
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::scheduler::listing::ReadId;
+use dlc_messages::scheduler::splits::{LoggedSplit, RangeSummary, ReadReply, SplitContent};
+use dlc_messages::scheduler::writer::{LookupReply, LookupRequest};
+use dlc_types::source::kept;
+use dlc_types::source::listing::{
+    Cursor, CursorId, ListedFile, ListedPage, PAGE_INPUTS_MAX, PAGE_SHARDS_MAX, WITNESSES_MAX,
 };
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_types::{JobId, NodeId, Time};
 
 use super::lookup::{Lookup, apply_verdicts, identities};
 use crate::Retransmitter;

@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::held::RowHead;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, InputRef};
-use dlc_protocol::source::listing::{ListedFile, PAGE_INPUTS_MAX};
+use dlc_messages::scheduler::held::RowHead;
+use dlc_messages::scheduler::leases::{Input, InputRef};
+use dlc_types::InputSet;
+use dlc_types::row::Row;
+use dlc_types::source::listing::{ListedFile, PAGE_INPUTS_MAX};
 
 use crate::state::{Inputs, Job, StoredInputs};
 

@@ -1,11 +1,9 @@
 //! Interprets the read of a shard that has failed, or that has found other inputs than before.
 
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::{Identity, IdentityKind};
-use dlc_protocol::results::Row;
-use dlc_protocol::source::listing::{
-    ListedFile, ListedPage, Locator, ShardFailure, Source, Witness,
-};
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::{Identity, IdentityKind};
+use dlc_types::row::Row;
+use dlc_types::source::listing::{ListedFile, ListedPage, Locator, ShardFailure, Source, Witness};
 
 use crate::leader::blame::Evidence;
 use crate::state::{Job, Listing};

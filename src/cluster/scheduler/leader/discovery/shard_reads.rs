@@ -1,6 +1,6 @@
 //! Decides which node reads which range of a shard.
 //!
-//! A node reads the next range of a shard to find a new [split](dlc_protocol::scheduler::splits). It reads the
+//! A node reads the next range of a shard to find a new [split](dlc_messages::scheduler::splits). It reads the
 //! range of a known split again to take over that split from a node that is lost or slow. Either
 //! way the node then has the images, and gets the lease.
 //!
@@ -19,14 +19,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dlc_protocol::results::Row;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::LeasedRead;
-use dlc_protocol::scheduler::splits::{ReadOrder, ReadReply, ShardRead};
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::listing::{Cursor, CursorId, PAGE_SHARDS_MAX, ReadId};
-use dlc_protocol::source::selection::Format;
-use dlc_protocol::types::{NodeId, Term, Time};
+use dlc_messages::scheduler::leases::LeasedRead;
+use dlc_messages::scheduler::listing::ReadId;
+use dlc_messages::scheduler::splits::{ReadOrder, ReadReply, ShardRead};
+use dlc_types::row::Row;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::listing::{Cursor, CursorId, PAGE_SHARDS_MAX};
+use dlc_types::source::selection::Format;
+use dlc_types::{InputSet, NodeId, Term, Time};
 
 use super::new_splits::{NewSplit, NewSplits, keeps_order};
 use super::shard_failures::{describe_failure, evidence, row_of_lost_member, with_recent_witness};

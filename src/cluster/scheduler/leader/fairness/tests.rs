@@ -1,6 +1,6 @@
 //! Tests of the arithmetic of stride scheduling, and of its bound.
 
-use dlc_protocol::types::Rng;
+use dlc_types::Rng;
 
 use super::{FairShare, Standing};
 

@@ -1,4 +1,4 @@
-//! The tasks of a job whose model is an endpoint. See [`dlc_protocol::scheduler::calls`].
+//! The tasks of a job whose model is an endpoint. See [`dlc_types::calls`].
 //!
 //! The server sets the rate of such a job, so the job takes no part in fair sharing. A node gets a
 //! task as soon as it has room for new inputs, and otherwise every [`COLLECTION_INTERVAL`].
@@ -10,11 +10,11 @@
 
 use std::time::Duration;
 
-use dlc_protocol::metrics::stages::{Stage, StageTimes};
-use dlc_protocol::scheduler::calls::Usage;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::{FinishedTask, JobCommand, LoadFailure, TaskReport};
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::scheduler::{FinishedTask, JobCommand, TaskReport};
+use dlc_types::calls::Usage;
+use dlc_types::failure::LoadFailure;
+use dlc_types::metrics::stages::{Stage, StageTimes};
+use dlc_types::{InputSet, NodeId, Time};
 
 use super::ActiveJob;
 use crate::leader::blame::RETRY_INTERVAL;

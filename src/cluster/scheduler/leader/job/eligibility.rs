@@ -6,8 +6,8 @@
 //! 2. It *can run* there unless the node is cut off from the source.
 //! 3. It *admits* the node unless the node's task is late, or the node holds too many rows.
 
-use dlc_protocol::source::listing::Access;
-use dlc_protocol::types::NodeId;
+use dlc_types::NodeId;
+use dlc_types::source::listing::Access;
 
 use super::{ActiveJob, Phase};
 use crate::leader::fairness::Standing;

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use dlc_protocol::scheduler::LoadFailure;
-use dlc_protocol::source::listing::Access;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_types::failure::LoadFailure;
+use dlc_types::source::listing::Access;
+use dlc_types::{NodeId, Time};
 
 use super::ActiveJob;
 use crate::leader::nodes::{Nodes, WorkerRecord};

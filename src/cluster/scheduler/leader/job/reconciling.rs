@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_types::{InputSet, NodeId, Time};
 
 use super::ActiveJob;
 use crate::leader::context::Context;

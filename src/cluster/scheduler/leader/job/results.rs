@@ -3,16 +3,15 @@
 
 use std::sync::Arc;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::metrics::stages::Stage;
-use dlc_protocol::outcome::Outcome;
-use dlc_protocol::parts::Identity;
-use dlc_protocol::scheduler::held::RowHead;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::Input;
-use dlc_protocol::scheduler::{FinishedTask, HeldByTask, LoggedRow, TaskReport};
-use dlc_protocol::source::omissions::Tally;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::scheduler::held::RowHead;
+use dlc_messages::scheduler::leases::Input;
+use dlc_messages::scheduler::{FinishedTask, HeldByTask, LoggedRow, TaskReport};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::metrics::stages::Stage;
+use dlc_types::outcome::Outcome;
+use dlc_types::parts::Identity;
+use dlc_types::source::omissions::Tally;
+use dlc_types::{InputSet, NodeId, Time, failpoints};
 
 use super::ActiveJob;
 use crate::leader::blame::Attempt;

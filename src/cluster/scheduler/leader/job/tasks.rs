@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use dlc_protocol::failpoints::{self, Failpoint};
-use dlc_protocol::scheduler::held::TASK_ROW_BYTES_MAX;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{InputRef, LeaseUpdate};
-use dlc_protocol::scheduler::{Canary, UpcomingJob};
-use dlc_protocol::types::{NodeId, Time};
+use dlc_messages::scheduler::held::TASK_ROW_BYTES_MAX;
+use dlc_messages::scheduler::leases::{InputRef, LeaseUpdate};
+use dlc_messages::scheduler::{Canary, UpcomingJob};
+use dlc_types::failpoints::Failpoint;
+use dlc_types::{InputSet, NodeId, Time, failpoints};
 
 use super::{ActiveJob, Settings};
 use crate::leader::context::Context;

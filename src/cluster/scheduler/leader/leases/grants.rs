@@ -9,8 +9,7 @@
 //! A free input is *leasable* once the leader knows its name and location. When no such input is
 //! left, a node gets *spare* inputs: leased inputs that their owner has not read yet.
 
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::types::NodeId;
+use dlc_types::{InputSet, NodeId};
 
 use super::{Lease, Leases};
 use crate::leader::context::Context;

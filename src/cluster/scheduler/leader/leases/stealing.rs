@@ -11,8 +11,7 @@
 
 use std::time::Duration;
 
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::types::{NodeId, Time};
+use dlc_types::{InputSet, NodeId, Time};
 
 use super::{Lease, Leases};
 use crate::leader::context::Context;

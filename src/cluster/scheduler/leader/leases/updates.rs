@@ -7,10 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_protocol::FRAME_MAX;
-use dlc_protocol::scheduler::input_set::InputSet;
-use dlc_protocol::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion, LeasedRead};
-use dlc_protocol::types::NodeId;
+use dlc_messages::FRAME_MAX;
+use dlc_messages::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion, LeasedRead};
+use dlc_types::{InputSet, NodeId};
 
 use crate::Retransmitter;
 use crate::leader::context::Context;

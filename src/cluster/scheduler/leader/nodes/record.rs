@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dlc_protocol::model::ModelKey;
-use dlc_protocol::scheduler::{LoadFailure, TaskReport, WorkerReport, WorkerStatus};
-use dlc_protocol::source::listing::Access;
-use dlc_protocol::types::{JobId, Time};
+use dlc_messages::scheduler::{TaskReport, WorkerReport, WorkerStatus};
+use dlc_types::failure::LoadFailure;
+use dlc_types::model::ModelKey;
+use dlc_types::source::listing::Access;
+use dlc_types::{JobId, Time};
 
 use crate::leader::task::AssignedTask;
 use crate::load_waits::LoadWaits;

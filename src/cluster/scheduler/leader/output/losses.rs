@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::types::{BlobId, Time};
+use dlc_messages::scheduler::JobCommand;
+use dlc_types::{BlobId, Time};
 
 use crate::leader::context::{Context, Holders};
 use crate::state::Job;

@@ -1,4 +1,4 @@
-//! Decides when each worker writes the rows that it [holds](dlc_protocol::scheduler::held), and where to.
+//! Decides when each worker writes the rows that it [holds](dlc_messages::scheduler::held), and where to.
 //!
 //! A lost worker costs the rows that it holds, and frequent writes cost many small files. So a
 //! worker writes a part when the part is full, or after an interval that grows with the age of the
@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::scheduler::held::{PART_ROWS, PartFailure, is_full};
-use dlc_protocol::types::{BlobId, NodeId, Time};
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::scheduler::held::PartFailure;
+use dlc_types::parts::{PART_ROWS, is_full};
+use dlc_types::{BlobId, NodeId, Time};
 
 use super::writers::staging_area;
 use crate::Retransmitter;

@@ -3,9 +3,10 @@
 
 use std::ops::Range;
 
-use dlc_protocol::outcome::RESULT_BYTES_MAX;
-use dlc_protocol::results::{ResultSummary, Row};
-use dlc_protocol::scheduler::held::{PART_BYTES, PART_ROWS};
+use dlc_messages::results::ResultSummary;
+use dlc_types::outcome::RESULT_BYTES_MAX;
+use dlc_types::parts::{PART_BYTES, PART_ROWS};
+use dlc_types::row::Row;
 
 use super::losses::Losses;
 use crate::leader::discovery::{Pages, pages_with_logged_rows};

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dlc_protocol::results::Row;
-use dlc_protocol::types::Time;
+use dlc_types::Time;
+use dlc_types::row::Row;
 
 use crate::leader::context::Context;
 use crate::leader::leases::Leases;

@@ -9,12 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::parts::{
-    AccessFault, InspectionReply, InspectionRequest, Landmark, MarkerId, Observation, PartsSpec,
-    Sight, TableLeaseStamp,
+use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_types::parts::{
+    AccessFault, InspectionRequest, Landmark, MarkerId, Observation, PartsSpec, Sight,
+    TableLeaseStamp,
 };
-use dlc_protocol::source::address::{is_below, is_in_bucket};
-use dlc_protocol::types::{JobId, NodeId, Time};
+use dlc_types::source::address::{is_below, is_in_bucket};
+use dlc_types::{JobId, NodeId, Time};
 
 use crate::Retransmitter;
 use crate::leader::outbox::{Outbox, SchedulerOutput};

@@ -1,5 +1,5 @@
 //! Chooses the writer of each job with a table, and logs what it reports. See
-//! [`dlc_protocol::parts`].
+//! [`dlc_types::parts`].
 //!
 //! A writer is replaced when its node is gone, or when it keeps failing and another node may write.
 //! A replacement discards the staged parts, and opens the table again. So a stalled writer stays
@@ -11,10 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_protocol::parts::{InspectionReply, PartsSpec, WriterActivity, WriterEvent, WriterStatus};
-use dlc_protocol::scheduler::JobCommand;
-use dlc_protocol::scheduler::held::StagingArea;
-use dlc_protocol::types::{BlobId, Digest, NodeId, Time};
+use dlc_messages::scheduler::JobCommand;
+use dlc_messages::scheduler::writer::{InspectionReply, WriterEvent};
+use dlc_types::parts::{PartsSpec, StagingArea, WriterActivity, WriterStatus};
+use dlc_types::{BlobId, Digest, NodeId, Time};
 
 use super::writer_search::{Candidate, Finding, Vacancy, WriterSearch};
 use crate::Retransmitter;

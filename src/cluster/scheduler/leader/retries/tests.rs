@@ -1,4 +1,4 @@
-use dlc_protocol::types::JobId;
+use dlc_types::JobId;
 use test_fixtures::node;
 
 use super::*;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 use super::handshake::Initiation;
 use super::random::SecretRng;

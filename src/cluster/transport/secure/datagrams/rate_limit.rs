@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use dlc_protocol::types::Time;
+use dlc_types::Time;
 
 const WINDOW: Duration = Duration::from_secs(1);
 /// Maximum replies per second. This many key exchanges take roughly a tenth of a core.

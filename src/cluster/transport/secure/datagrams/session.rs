@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use dlc_protocol::membership::OVERHEAD_BYTES;
+use dlc_messages::membership::OVERHEAD_BYTES;
 use snow::{HandshakeState, StatelessTransportState};
 
 use super::replay::ReplayWindow;

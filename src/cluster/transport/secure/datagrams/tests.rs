@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use dlc_protocol::membership::OVERHEAD_BYTES;
-use dlc_protocol::types::Rng;
+use dlc_messages::membership::OVERHEAD_BYTES;
+use dlc_types::Rng;
 use snow::params::{CipherChoice, DHChoice, HashChoice};
 use snow::resolvers::{CryptoResolver, DefaultResolver, FallbackResolver};
 use snow::types::{Cipher, Dh, Hash, Random};

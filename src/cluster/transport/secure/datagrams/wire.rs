@@ -12,8 +12,8 @@
 //!
 //! A *reset* is a peer's reply to data that it cannot decrypt, as after a restart.
 
-use dlc_protocol::PROTOCOL_VERSION;
-use dlc_protocol::membership::OVERHEAD_BYTES;
+use dlc_messages::PROTOCOL_VERSION;
+use dlc_messages::membership::OVERHEAD_BYTES;
 
 use crate::secure::keyring::Key;
 use crate::secure::noise::TAG_BYTES;

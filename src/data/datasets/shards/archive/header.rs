@@ -3,7 +3,7 @@
 use std::io::{self, Read, Seek};
 use std::path::Component;
 
-use dlc_protocol::source::listing::RelativePath;
+use dlc_types::source::listing::RelativePath;
 
 use crate::content::ContentError;
 use crate::shards::decompression::REWIND_BYTES;

@@ -8,8 +8,8 @@
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use dlc_protocol::source::listing::{ByteRange, PAGE_INPUTS_MAX, scale};
-use dlc_protocol::source::selection::Selection;
+use dlc_types::source::listing::{ByteRange, PAGE_INPUTS_MAX, scale};
+use dlc_types::source::selection::Selection;
 use parquet::file::reader::Length as _;
 
 use super::file::{Group, ParquetFile, Scan};

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use arrow_array::cast::AsArray as _;
 use arrow_array::{Array, StructArray};
-use dlc_protocol::source::kept::KeptType;
 use dlc_rows::FileSchema;
+use dlc_types::source::kept::KeptType;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowSelectionPolicy,

@@ -3,7 +3,7 @@
 use arrow_array::cast::AsArray as _;
 use arrow_array::{Array, StructArray};
 use dlc_image::FILE_BYTES_MAX;
-use dlc_protocol::source::kept::KeptType;
+use dlc_types::source::kept::KeptType;
 
 use super::file::Column;
 use crate::shards::columns::decode_image;

@@ -1,12 +1,13 @@
 //! Finds the columns of a Parquet file that a job needs, and extracts their values: the images or
-//! their addresses, the ground-truth label, and the [kept columns](dlc_protocol::source::kept).
+//! their addresses, the ground-truth label, and the [kept columns](dlc_types::source::kept).
 
 use arrow_array::StructArray;
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::source::kept::KeptType;
-use dlc_protocol::source::listing::{PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
-use dlc_protocol::source::selection::Selection;
 use dlc_rows::{Value, kept_value};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::source::kept::KeptType;
+use dlc_types::source::listing::{PAGE_BYTES_MAX, PAGE_INPUTS_MAX};
+use dlc_types::source::selection::Selection;
 use parquet::file::metadata::FileMetaData;
 
 use super::file::{Column, Leaves, ParquetFile};

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-use dlc_protocol::{decode, encode};
 use dlc_sandbox::{
     Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exit_after, limit_memory,
 };
+use dlc_types::{decode, encode};
 use parking_lot::Mutex;
 
 use super::decode::Decoder;

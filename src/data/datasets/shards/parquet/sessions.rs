@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-use dlc_protocol::source::listing::{ByteRange, FilePart, PAGE_INPUTS_MAX};
-use dlc_protocol::source::selection::Selection;
-use dlc_protocol::{decode_large, encode};
 use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+use dlc_types::source::listing::{ByteRange, FilePart, PAGE_INPUTS_MAX};
+use dlc_types::source::selection::Selection;
+use dlc_types::{decode_large, encode};
 use parking_lot::Mutex;
 
 use super::{Query, RANGE_BYTES_MAX, Response, Task, WORKLOAD};

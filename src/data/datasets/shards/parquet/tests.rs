@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
 use base64::Engine as _;
-use dlc_protocol::source::kept::KeptType;
-use dlc_protocol::source::listing::PAGE_INPUTS_MAX;
 use dlc_rows::Value;
+use dlc_types::source::kept::KeptType;
+use dlc_types::source::listing::PAGE_INPUTS_MAX;
 use parking_lot::Mutex;
 use parquet::basic::Compression;
 use parquet::data_type::{ByteArrayType, Int64Type};

@@ -2,9 +2,9 @@
 
 use std::io::Write as _;
 
-use dlc_protocol::parts::{IdentityKind, SettingsTag};
-use dlc_protocol::source::selection::Run;
-use dlc_protocol::types::Digest;
+use dlc_types::Digest;
+use dlc_types::parts::{IdentityKind, SettingsTag};
+use dlc_types::source::selection::Run;
 
 use super::*;
 

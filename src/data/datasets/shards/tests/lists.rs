@@ -1,7 +1,7 @@
 //! The dialects of text lists, and what is malformed in them.
 
-use dlc_protocol::parts::{IdentityKind, SettingsTag};
-use dlc_protocol::source::selection::Run;
+use dlc_types::parts::{IdentityKind, SettingsTag};
+use dlc_types::source::selection::Run;
 
 use super::*;
 

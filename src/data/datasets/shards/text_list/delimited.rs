@@ -3,8 +3,8 @@
 //! Each record after the header is an entry. A record is *regular* if it has as many fields as the
 //! first record.
 
-use dlc_protocol::source::selection::{Format, Selection};
 use dlc_rows::Value;
+use dlc_types::source::selection::{Format, Selection};
 
 use super::head::Head;
 use super::records::{Record, Records};

@@ -5,9 +5,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_protocol::source::kept::KeptColumn;
-use dlc_protocol::source::selection::Selection;
 use dlc_rows::Value;
+use dlc_types::source::kept::KeptColumn;
+use dlc_types::source::selection::Selection;
 
 use super::head::Head;
 use super::json::{Json, JsonKind};

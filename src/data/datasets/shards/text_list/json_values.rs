@@ -1,8 +1,8 @@
-//! Converts JSON to [kept values](dlc_protocol::source::kept), and infers their types as pyarrow
+//! Converts JSON to [kept values](dlc_types::source::kept), and infers their types as pyarrow
 //! does, but never rounds a number.
 
-use dlc_protocol::source::kept::{Extent, KeptColumn, KeptType, TypeConflict};
 use dlc_rows::Value;
+use dlc_types::source::kept::{Extent, KeptColumn, KeptType, TypeConflict};
 
 use super::json::{Json, JsonKind};
 use crate::content::LineError;

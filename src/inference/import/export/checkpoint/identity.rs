@@ -8,8 +8,9 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use dlc_protocol::encoding::json::{self, JsonKind};
-use dlc_protocol::model::ModelIdentity;
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
+use dlc_types::model::ModelIdentity;
 use serde_json::{Value, json};
 
 use super::{Checkpoint, TOKENIZER_FILES, hash, is_adapter};

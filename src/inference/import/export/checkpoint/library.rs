@@ -1,7 +1,8 @@
 //! Recognizes the library that has saved a checkpoint, and refuses a checkpoint whose configuration
 //! shows that dlc cannot export it to ONNX.
 
-use dlc_protocol::encoding::json::{self, JsonKind};
+use dlc_types::encoding::json;
+use dlc_types::encoding::json::JsonKind;
 use serde_json::Value;
 
 use crate::directory::{CONFIG_BYTES_MAX, ModelDirectory};

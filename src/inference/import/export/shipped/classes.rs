@@ -6,7 +6,7 @@
 //! exporter.
 
 use dlc_model::manifest::Activation;
-use dlc_protocol::model::OutputKind;
+use dlc_types::model::OutputKind;
 use serde_json::Value;
 
 use super::Library;

@@ -2,8 +2,8 @@
 //! for that crop.
 
 use dlc_image::Geometry;
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::{ColumnType, Record, Schema, Value};
+use dlc_types::outcome::Outcome;
 
 use super::Detection;
 use super::bounds::clip;

@@ -1,7 +1,7 @@
 //! The mask, the keypoints or the corners of a box: in a row, and as a drawing.
 
-use dlc_protocol::job::BoxField;
 use dlc_rows::{ColumnType, Floats, Value};
+use dlc_types::job::BoxField;
 
 use super::run_length;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use dlc_image::Geometry;
-use dlc_protocol::job::Tiling;
+use dlc_types::job::Tiling;
 
 use super::bounds::{area, clip, enclose, intersection, iou};
 use super::{Detection, Detections};

@@ -1,9 +1,9 @@
 //! Draws the mask or the depth map of a result row on a thumbnail of its image. `dlc.show` has the
 //! same colors.
 
-use dlc_protocol::model::OutputKind;
-use dlc_protocol::outcome::Outcome;
 use dlc_rows::{Record, Value};
+use dlc_types::model::OutputKind;
+use dlc_types::outcome::Outcome;
 
 use super::{AREAS, CLASSES_MAX, largest_classes, map_of};
 

@@ -2,8 +2,8 @@
 
 use dlc_datasets::{SavedTable, SavedTableError, has_predictions};
 use dlc_model::postprocess::classification::USUAL_TOP;
-use dlc_protocol::job::{BoxField, OutputSpec};
-use dlc_protocol::model::OutputKind;
+use dlc_types::job::{BoxField, OutputSpec};
+use dlc_types::model::OutputKind;
 
 /// Returns the task of `table`, and the columns that an evaluation or a report needs.
 pub(crate) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableError> {

@@ -4,9 +4,9 @@ use dlc_client::ErrorKind;
 use dlc_datasets::{GroundTruth, GroundTruthError};
 use dlc_evaluation::Thumbnails;
 use dlc_os::progress;
-use dlc_protocol::results::RowImage;
-use dlc_protocol::source::address::is_in_bucket;
-use dlc_protocol::source::listing::RelativePath;
+use dlc_types::row::RowImage;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::listing::RelativePath;
 
 use super::images::DatasetImages;
 use crate::CommandError;

@@ -8,9 +8,9 @@ use dlc_client::jobs::Unshared;
 use dlc_datasets::{Lookup, Source};
 use dlc_evaluation::Thumbnails;
 use dlc_image::isolated;
-use dlc_protocol::results::RowImage;
-use dlc_protocol::source::selection::{Selection, split_root};
 use dlc_storage::{RootError, ShareError, Shares};
+use dlc_types::row::RowImage;
+use dlc_types::source::selection::{Selection, split_root};
 
 use crate::CommandError;
 use crate::error::Failure;

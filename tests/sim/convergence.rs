@@ -125,7 +125,7 @@ impl Sim {
             .or_else(|| self.find_surplus_replica(leader))
             .or_else(|| {
                 let jobs = &self.hosts[leader].process()?.node.state().jobs;
-                let unfinished = jobs.jobs().find(|job| job.completed.is_none())?;
+                let unfinished = jobs.jobs().find(|job| !job.has_ended())?;
                 Some(Failure::new(
                     "P19",
                     format!("job {} is {:?}", unfinished.id, unfinished.status(true)),

@@ -44,9 +44,7 @@ pub struct DiskFaults {
 fn a_job_ends_while_three_disks_are_full() {
     fn has_ended(sim: &Sim) -> bool {
         let leader = sim.leader().and_then(|id| sim.hosts[id].process());
-        leader.is_some_and(|process| {
-            process.node.state().jobs.jobs().any(|job| job.completed.is_some())
-        })
+        leader.is_some_and(|process| process.node.state().jobs.jobs().any(|job| job.has_ended()))
     }
     let mut sim = Sim::new(1, Some(0), std::env::var_os("SHOW").is_some());
     sim.plan.faults.clear();

@@ -12,9 +12,9 @@ use std::time::Duration;
 use dlc_messages::scheduler::task::{Task, TaskResult};
 use dlc_node::io::NodeEvent;
 use dlc_types::failure::LoadFailure;
+use dlc_types::input_result::InputResult;
 use dlc_types::job::{JobSpec, OutputSpec};
 use dlc_types::model::{ModelKey, OutputKind};
-use dlc_types::outcome::Outcome;
 use dlc_types::{InputSet, JobId, Time};
 
 use crate::clients::model_key;
@@ -87,7 +87,7 @@ impl Endpoints {
 /// One call of a process.
 pub struct Call {
     job: JobId,
-    answer: Outcome,
+    answer: InputResult,
     state: CallState,
 }
 
@@ -173,7 +173,7 @@ impl Sim {
         result: &mut TaskResult,
     ) {
         let mut inputs = awaited;
-        for (input, answer) in result.rows.extract_if(.., |(_, outcome)| !outcome.is_error()) {
+        for (input, answer) in result.rows.extract_if(.., |(_, result)| result.is_ok()) {
             if Some(input) == task.canary {
                 result.unfinished.push(input);
                 continue;

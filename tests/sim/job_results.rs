@@ -125,7 +125,7 @@ impl Sim {
         {
             return Err(format!("job {job} has listed a member of a shard twice"));
         }
-        let inputs = Some(inputs).filter(|_| !record.cancelled);
+        let inputs = Some(inputs).filter(|_| !record.is_aborted());
         test_checkers::rows::check(&rows, inputs, |row| self.is_correct(record, row))
             .map_err(|problem| format!("job {job} {problem}"))
     }

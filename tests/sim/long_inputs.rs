@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dlc_messages::scheduler::leases::InputRef;
 use dlc_messages::scheduler::task::Task;
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputResult;
 use dlc_types::{JobId, Time};
 
 use crate::event_loop::Sim;
@@ -48,7 +48,7 @@ impl Sim {
         &mut self,
         id: HostId,
         assignment: &Task,
-        rows: &mut Vec<(u32, Outcome)>,
+        rows: &mut Vec<(u32, InputResult)>,
     ) -> Vec<u32> {
         let job = assignment.job;
         let LongInputs { tasks, rarity, starts } = &mut self.long_inputs;
@@ -62,10 +62,10 @@ impl Sim {
             }
         }
         let suspended = process.progress.entry(job).or_default();
-        for (input, outcome) in rows.iter() {
+        for (input, result) in rows.iter() {
             let is_long = job.0.is_multiple_of(2) && input.is_multiple_of(*rarity);
             let done = earlier.get(input).unwrap_or(&0) + 1;
-            if is_long && !outcome.is_error() && done < *tasks {
+            if is_long && result.is_ok() && done < *tasks {
                 suspended.insert(*input, done);
             }
         }

@@ -17,6 +17,7 @@ use dlc_raft::LogWrite;
 use dlc_transport::pull::{ATTEMPTS_MAX, group_by_source};
 use dlc_transport::push::Targets;
 use dlc_types::encoding::stored::Stored as _;
+use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::outcome::{Outcome, RowBytes};
 use dlc_types::source::listing::{ListedFile, Locator};
@@ -58,7 +59,7 @@ pub fn expected_outcome(digest: Digest) -> Outcome {
 struct Attempt {
     /// The time that reading the inputs took.
     elapsed: Duration,
-    rows: Vec<(u32, Outcome)>,
+    rows: Vec<(u32, InputResult)>,
 }
 
 /// A blob in transit: id, content and digest.
@@ -253,12 +254,10 @@ impl Sim {
 
     /// Reads the inputs of a task for node `id`, as [`Sim::read_blobs`] does.
     fn read_inputs(&mut self, id: HostId, assignment: &Task) -> (Duration, Vec<Option<Arc<[u8]>>>) {
-        let holder = |node: &NodeId| assignment.holders.get(node).cloned();
         let locate = |input: &TaskInput| match &input.content {
-            InputRef::Stored(blob) => LocatedBlob {
-                blob: blob.clone(),
-                holders: input.holders.iter().filter_map(holder).collect(),
-            },
+            InputRef::Stored(blob) => {
+                LocatedBlob { blob: blob.clone(), holders: input.holders.clone() }
+            }
             InputRef::Shared(_) => unreachable!("a job has only one kind of input"),
         };
         self.read_blobs(id, &Vec::from_iter(assignment.inputs.iter().map(locate)))
@@ -278,14 +277,14 @@ impl Sim {
                 {
                     (*index, self.classify_in_place(id, file))
                 }
-                _ => (*index, Outcome::Unavailable("the mount is broken".into())),
+                _ => (*index, Err(InputFailure::Unavailable("the mount is broken".into()))),
             };
             return Attempt { elapsed, rows: assignment.inputs.iter().map(read).collect() };
         }
         let (elapsed, found) = self.read_inputs(id, assignment);
         let outcome = |bytes: Option<Arc<[u8]>>| match bytes {
-            Some(bytes) => expected_outcome(Digest::of(&bytes)),
-            None => Outcome::Unavailable("no replica could be read".into()),
+            Some(bytes) => expected_outcome(Digest::of(&bytes)).into(),
+            None => Err(InputFailure::Unavailable("no replica could be read".into())),
         };
         let indexes = assignment.inputs.iter().map(|input| input.index);
         Attempt { elapsed, rows: indexes.zip(found.into_iter().map(outcome)).collect() }
@@ -313,11 +312,11 @@ impl Sim {
         if is_loaded && !self.survives_decoding(id, &assignment, &mut rows) {
             return;
         }
-        for (input, outcome) in &mut rows {
+        for (input, result) in &mut rows {
             if !is_loaded {
-                *outcome = Outcome::Postponed("the model is not loaded".into());
+                *result = Err(InputFailure::Postponed("the model is not loaded".into()));
             }
-            if outcome.is_error() {
+            if result.is_err() {
                 let nodes = self.devices.failed_inputs.entry((assignment.job, *input)).or_default();
                 nodes.insert(self.hosts[id].name.clone());
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use dlc_messages::scheduler::leases::InputRef;
 use dlc_messages::scheduler::task::{Task, TaskInput};
+use dlc_types::input_result::InputResult;
 use dlc_types::outcome::Outcome;
 use dlc_types::{Digest, JobId};
 
@@ -88,12 +89,12 @@ impl Sim {
         &mut self,
         id: HostId,
         assignment: &Task,
-        rows: &mut [(u32, Outcome)],
+        rows: &mut [(u32, InputResult)],
     ) -> bool {
         let mut found = None;
-        for (input, (_, outcome)) in assignment.inputs.iter().zip(rows) {
-            if let Some(poison) = self.find_poison(input).filter(|_| outcome.row().is_ok()) {
-                *outcome = crash_row();
+        for (input, (_, result)) in assignment.inputs.iter().zip(rows) {
+            if let Some(poison) = self.find_poison(input).filter(|_| result.is_ok()) {
+                *result = crash_row().into();
                 found = Some(poison);
             }
         }

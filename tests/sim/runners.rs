@@ -9,7 +9,7 @@ use std::time::Duration;
 use dlc_messages::client::{JobStatus, JobSummary};
 use dlc_messages::scheduler::JobControl;
 use dlc_types::failure::{Failure, Fault, RECOVERY_TIME_MAX};
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputResult;
 use dlc_types::{JobId, Time};
 
 use crate::event_loop::Sim;
@@ -41,11 +41,15 @@ pub fn devices_for_seed(seed: u64) -> DeviceScript {
 impl Sim {
     /// Decides whether the runner of node `id` breaks during a task, and if so removes the `rows`
     /// that it has not computed.
-    pub fn break_runner(&mut self, id: HostId, rows: &mut Vec<(u32, Outcome)>) -> Option<Failure> {
+    pub fn break_runner(
+        &mut self,
+        id: HostId,
+        rows: &mut Vec<(u32, InputResult)>,
+    ) -> Option<Failure> {
         if (self.faulty_devices)(id, self.now) {
             self.count(FAULTY_TASKS);
             // An input that cannot be read fails before it gets to the model.
-            rows.retain(|(_, outcome)| outcome.is_error());
+            rows.retain(|(_, result)| result.is_err());
             return Some(Failure { fault: Fault::Device, reason: DEVICE_ERROR.into() });
         }
         if self.streams.devices.below(50) != 0 || self.model_loads.is_scripted() {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use dlc_messages::scheduler::listing::{ListRequest, SharedFile};
 use dlc_messages::scheduler::task::Listed;
 use dlc_node::io::NodeEvent;
+use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::outcome::Outcome;
 use dlc_types::source::listing::{
     Access, Cursor, CursorId, FilePart, FileStamp, Findings, ListedFile, ListedPage, Locator,
@@ -294,16 +295,16 @@ impl Sim {
     }
 
     /// Reads and classifies an input on a node whose mount works.
-    pub fn classify_in_place(&mut self, id: HostId, file: &SharedFile) -> Outcome {
+    pub fn classify_in_place(&mut self, id: HostId, file: &SharedFile) -> InputResult {
         if let Some(outcome) = file.locator.as_ref().ok().and_then(parts::outcome_of) {
-            return outcome;
+            return outcome.into();
         }
         if let Ok(Locator::Address(url)) = &file.locator {
             return self.classify_download(id, file, url);
         }
         let job = file.job;
         let Ok(Locator::Bytes(FilePart { path, stamp: listed, .. })) = file.locator.clone() else {
-            return Outcome::Error("a readable shard was given up".into());
+            return Err(InputFailure::Error("a readable shard was given up".into()));
         };
         let index = file_number(&path.to_string()).expect("it was listed");
         self.shares.listed.insert((job, index), listed);
@@ -313,10 +314,10 @@ impl Sim {
             self.count("reads of changed or damaged files");
             self.shares.unreadable.insert((job, index));
         } else if !is_hidden && !self.is_source_down(id, job) {
-            return prediction(index, actual);
+            return prediction(index, actual).into();
         }
         // The message is the same whoever is at fault.
-        Outcome::Unavailable("access denied".into())
+        Err(InputFailure::Unavailable("access denied".into()))
     }
 }
 

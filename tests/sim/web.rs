@@ -7,6 +7,7 @@ use dlc_messages::scheduler::listing::{ListRequest, SharedFile};
 use dlc_node::io::NodeEvent;
 use dlc_scheduler::state::Job;
 use dlc_types::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::outcome::Outcome;
 use dlc_types::source::listing::{ListedPage, Locator};
 use dlc_types::{Digest, JobId, Time};
@@ -137,20 +138,20 @@ impl Sim {
         self.after_in_process(delay, self.boot_id(id), move |sim| sim.handle_node(id, event));
     }
 
-    pub fn classify_download(&mut self, id: HostId, file: &SharedFile, url: &str) -> Outcome {
+    pub fn classify_download(&mut self, id: HostId, file: &SharedFile, url: &str) -> InputResult {
         assert!(!file.is_canary, "{url} is a canary");
         let number = url_number(url);
         let downloads = &self.hosts[id].process().expect("node is running").downloads;
         let download = downloads.get(&(file.job, file.index));
         if download.is_none_or(|known| known.number != number || self.now < known.settles_at) {
             self.count(EARLY_TASKS);
-            return Outcome::Postponed("not downloaded".into());
+            return Err(InputFailure::Postponed("not downloaded".into()));
         }
         self.count("URLs in tasks");
         let web = &mut self.shares.web;
         web.computed_at.insert(number, self.now);
         let result = if web.reaches(id, number) { answer(number) } else { Err(NO_ROUTE) };
-        result.unwrap_or_else(|reason| Outcome::Unreadable(reason.into()))
+        result.map_err(|reason| InputFailure::Unreadable(reason.into()))?.into()
     }
 }
 

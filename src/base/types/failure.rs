@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::ModelName;
-use crate::outcome::Outcome;
+use crate::input_result::{InputFailure, InputResult};
 
 /// How long runners may keep failing before their job, or the call of a predictor, fails.
 pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(120);
@@ -52,11 +52,12 @@ pub struct RestartBackoff {
 }
 
 impl RestartBackoff {
-    /// Records an attempt that has ended with a broken runner, and has given these `outcomes`.
+    /// Records an attempt that has ended with a broken runner, and has given these `results`.
     /// Returns how long the restart must wait.
-    pub fn record_failure(&mut self, fault: Fault, outcomes: &[(u32, Outcome)]) -> Duration {
-        let has_row = outcomes.iter().any(|(_, outcome)| !outcome.is_error());
-        let has_error = outcomes.iter().any(|(_, outcome)| matches!(outcome, Outcome::Error(_)));
+    pub fn record_failure(&mut self, fault: Fault, results: &[(u32, InputResult)]) -> Duration {
+        let has_row = results.iter().any(|(_, result)| result.is_ok());
+        let has_error =
+            results.iter().any(|(_, result)| matches!(result, Err(InputFailure::Error(_))));
         self.failures = match fault {
             // The input has got its error, and explains the earlier failures.
             Fault::Input if has_error => 0,
@@ -114,8 +115,8 @@ mod tests {
 
     #[test]
     fn restarts_wait_longer_until_an_input_is_at_fault_or_a_runner_has_worked() {
-        let row = [(0, Outcome::Row(crate::outcome::RowBytes([1].into())))];
-        let error = [(0, Outcome::Error("it crashes".into()))];
+        let row = [(0, Ok(crate::outcome::RowBytes([1].into())))];
+        let error = [(0, Err(InputFailure::Error("it crashes".into())))];
         let mut backoff = RestartBackoff::default();
         let mut delays = Vec::new();
         for _ in 0..100 {
@@ -124,7 +125,7 @@ mod tests {
         assert_eq!(delays[..11], [0, 0, 0, 0, 0, 2, 4, 8, 16, 32, 32]);
         assert_eq!(delays[99], 32);
         // Each case has the delay of this restart, and the delay after one more failure.
-        for (fault, outcomes, expected) in [
+        for (fault, results, expected) in [
             (Fault::Input, &error[..], [0, 0]),
             (Fault::Input, &[], [0, 32]),
             (Fault::Model, &error, [32, 32]),
@@ -134,7 +135,7 @@ mod tests {
             (Fault::Transient, &error, [32, 32]),
         ] {
             let mut backoff = backoff;
-            let delay = backoff.record_failure(fault, outcomes);
+            let delay = backoff.record_failure(fault, results);
             let next_delay = backoff.record_failure(Fault::Device, &[]);
             assert_eq!([delay.as_secs(), next_delay.as_secs()], expected, "{fault:?}");
         }

@@ -7,7 +7,8 @@
 //! | [`job`] | the specification of a job |
 //! | [`source`] | addresses, selections, listings and kept columns |
 //! | [`model`] | the identity, the origin and the outputs of a model |
-//! | [`outcome`], [`row`] | what a model has made of one input, and its row |
+//! | [`input_result`] | what a worker reports for one input |
+//! | [`row`], [`outcome`] | what is stored for one input |
 //! | [`parts`] | the parts of a table, and what its writer reports |
 //! | [`failure`] | why a model does not load, and who is to blame for a failed batch |
 //! | [`calls`], [`downloads`] | the states of requests to an endpoint, and of the downloads of URLs |
@@ -30,6 +31,7 @@ pub mod failpoints;
 pub mod failure;
 mod file;
 mod ids;
+pub mod input_result;
 mod input_set;
 pub mod job;
 mod member;

@@ -1,4 +1,4 @@
-//! What a worker reports for one input, and the size limits that keep every message within a frame.
+//! What a row says about its input: the values, or an error. Also the size limits of both.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,8 +13,6 @@ pub const TEXT_MAX: usize = 1_024;
 /// Increment it whenever a change to `dlc-image` alters the pixels of some image, or lets it decode
 /// a file that it could not decode before.
 pub const DECODER_VERSION: u16 = 7;
-/// Ends a message that was longer than [`TEXT_MAX`].
-const ELLIPSIS: &str = " [...]";
 
 /// The encoded values of one row. Only postprocessors and tables know their schema: see the crate
 /// `dlc-rows`.
@@ -28,27 +26,16 @@ impl fmt::Debug for RowBytes {
     }
 }
 
-/// The result of inference on one input.
+/// The stored result of one input. Unlike a worker's
+/// [`InputResult`](crate::input_result::InputResult), it is never the reason for a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The postprocessor's row.
     Row(RowBytes),
     /// Inference failed, for this reason.
     Error(String),
-    /// The worker could not read the input, for this reason. The input, the node or the whole
-    /// source may be at fault. The coordinator finds out which, and records an `Error` if it is the
-    /// input. In a job with `--out DIR/`, the writer decides whether to record the error, because
-    /// it must not replace an earlier result.
-    Unavailable(String),
-    /// The worker was not ready for the input, or is still reading it. The coordinator assigns the
-    /// input again later, and does not count this as a failure.
-    Postponed(String),
-    /// Only an unfinished job of release 0.4 may have stored this variant, for an input whose true
-    /// label had changed. It counts as `Unavailable`.
-    Retired,
-    /// The worker could not read the input, and knows that no retry would help. The coordinator
-    /// treats this like `Unavailable` after the last retry, so the variant is never stored.
-    Unreadable(String),
+    /// The run could not read the input, for this reason. Such a row never replaces a result.
+    Unread(String),
     /// The input is not an image that this [`DECODER_VERSION`] can decode. Unlike after an `Error`,
     /// a later run need not try again.
     Undecodable(String),
@@ -62,16 +49,13 @@ impl Outcome {
     pub fn row(&self) -> Result<&RowBytes, &str> {
         match self {
             Outcome::Row(row) => Ok(row),
-            Outcome::Error(reason)
-            | Outcome::Unavailable(reason)
-            | Outcome::Undecodable(reason)
-            | Outcome::Postponed(reason)
-            | Outcome::Unreadable(reason) => Err(reason),
-            Outcome::Retired => Err("dlc was upgraded during the job: run the command again"),
+            Outcome::Error(reason) | Outcome::Unread(reason) | Outcome::Undecodable(reason) => {
+                Err(reason)
+            }
         }
     }
 
-    /// Returns `true` for every variant except `Row`, including `Postponed`.
+    /// Returns whether this is the outcome of an error row.
     pub fn is_error(&self) -> bool {
         self.row().is_err()
     }
@@ -92,17 +76,49 @@ impl Outcome {
                     bytes.len()
                 ));
             }
-            Outcome::Error(reason)
-            | Outcome::Unavailable(reason)
-            | Outcome::Undecodable(reason)
-            | Outcome::Postponed(reason)
-            | Outcome::Unreadable(reason)
-                if reason.len() > TEXT_MAX =>
-            {
-                reason.truncate(reason.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));
-                reason.push_str(ELLIPSIS);
+            Outcome::Row(_) => {}
+            Outcome::Error(reason) | Outcome::Unread(reason) | Outcome::Undecodable(reason) => {
+                limit_text(reason)
             }
-            _ => {}
+        }
+    }
+}
+
+/// Truncates a `message` beyond [`TEXT_MAX`], and ends it with an ellipsis.
+pub(crate) fn limit_text(message: &mut String) {
+    const ELLIPSIS: &str = " [...]";
+    if message.len() > TEXT_MAX {
+        message.truncate(message.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));
+        message.push_str(ELLIPSIS);
+    }
+}
+
+/// An [`Outcome`] as release 0.4 has stored it, when the same type was also a worker's report.
+#[derive(Deserialize)]
+#[expect(missing_docs, reason = "the conversion below says what each variant means now")]
+pub enum OutcomeV4 {
+    Row(RowBytes),
+    Error(String),
+    Unavailable(String),
+    Postponed(String),
+    Retained,
+    Unreadable(String),
+    Undecodable(String),
+}
+
+impl From<OutcomeV4> for Outcome {
+    fn from(old: OutcomeV4) -> Outcome {
+        match old {
+            OutcomeV4::Row(row) => Outcome::Row(row),
+            OutcomeV4::Error(reason) => Outcome::Error(reason),
+            OutcomeV4::Undecodable(reason) => Outcome::Undecodable(reason),
+            OutcomeV4::Unavailable(reason)
+            | OutcomeV4::Postponed(reason)
+            | OutcomeV4::Unreadable(reason) => Outcome::Unread(reason),
+            // The true label had changed, and the writer was to copy the earlier result.
+            OutcomeV4::Retained => {
+                Outcome::Unread("dlc was upgraded during the job: run the command again".into())
+            }
         }
     }
 }

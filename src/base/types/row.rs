@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::stored::{Stored, StoredFormat};
-use crate::outcome::{Outcome, RowBytes};
+use crate::encoding::stored::{Stored, StoredFormat, converted};
+use crate::outcome::{Outcome, OutcomeV4, RowBytes};
 use crate::parts::{Identity, hash};
 use crate::source::omissions::Tally;
 
@@ -20,6 +20,7 @@ pub struct Row {
     /// if there are any.
     pub kept: Option<RowBytes>,
     /// The encoded values, or the error.
+    #[serde(deserialize_with = "converted::<5, OutcomeV4, _, _>")]
     pub outcome: Outcome,
     /// The identity by which later runs recognize the input, if the job has `--out DIR/`.
     pub identity: Option<Identity>,

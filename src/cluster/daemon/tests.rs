@@ -27,9 +27,9 @@ use dlc_predictor::LoadedModel;
 use dlc_raft::{LogWrite, Snapshot};
 use dlc_transport::bind;
 use dlc_transport::secure::{Key, Keyring};
+use dlc_types::input_result::InputFailure;
 use dlc_types::job::{Decoding, OutputSpec};
 use dlc_types::model::ModelKey;
-use dlc_types::outcome::Outcome;
 use dlc_types::{
     Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, LocatedBlob,
     Member, MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,
@@ -353,12 +353,7 @@ fn workers(blobs: Arc<BlobStore>) -> Workers {
     Workers { load, tasks, results: done, loads, reports, shared }
 }
 
-/// Names a holder by its position among the holders of a task.
-fn holder_name(position: u16) -> NodeId {
-    test_fixtures::node(&format!("holder-{position}"))
-}
-
-fn assignment(inputs: Vec<TaskInput>, holders: Vec<Member>) -> Task {
+fn assignment(inputs: Vec<TaskInput>) -> Task {
     Task {
         id: AssignmentId { term: Term(1), counter: 1 },
         job: JobId(0),
@@ -367,7 +362,6 @@ fn assignment(inputs: Vec<TaskInput>, holders: Vec<Member>) -> Task {
         output: OutputSpec::default(),
         parameters: None,
         prefetches: Vec::new(),
-        holders: (0..).map(holder_name).zip(holders).collect(),
         isolates_decoder: false,
         unfinished_jobs: Vec::new(),
         canary: None,
@@ -375,11 +369,11 @@ fn assignment(inputs: Vec<TaskInput>, holders: Vec<Member>) -> Task {
     }
 }
 
-fn assigned(index: u32, counter: u64, content: &[u8], holders: Vec<u16>) -> TaskInput {
+fn assigned(index: u32, counter: u64, content: &[u8], holders: Vec<Member>) -> TaskInput {
     TaskInput {
         index,
         content: InputRef::Stored(located(counter, content, vec![]).blob),
-        holders: holders.into_iter().map(holder_name).collect(),
+        holders,
         image: None,
         version: None,
     }
@@ -425,14 +419,14 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
     let holders = vec![member("dead", unused_address()), member("holder", remote.node.addr())];
     let inputs = vec![
         assigned(7, 10, &png(0), vec![]),
-        assigned(3, 30, &png(255), vec![0, 1]),
+        assigned(3, 30, &png(255), holders.clone()),
         assigned(4, 11, b"text, named .png", vec![]),
         assigned(5, 12, &png(200), vec![]),
-        assigned(6, 99, b"nowhere", vec![0, 1]),
-        assigned(8, 31, &png(0), vec![0, 1]),
+        assigned(6, 99, b"nowhere", holders.clone()),
+        assigned(8, 31, &png(0), holders.clone()),
         assigned(9, 13, &png(80), vec![]),
     ];
-    let task = AssignedTask::new(assignment(inputs, holders), Time(0));
+    let task = AssignedTask::new(assignment(inputs), Time(0));
     workers.tasks.send(task).expect("sent");
     let report = workers.reports.recv_timeout(TIMEOUT).expect("a report");
     assert!(matches!(report, DriverRequest::Corrupt(id) if id == blob(12)));
@@ -445,14 +439,16 @@ fn task_yields_one_row_per_local_remote_or_failed_input() {
         |text: &str| classification::row(&OutputSpec::default(), vec![(text.into(), 0.75)], None);
     assert!(!waited.is_zero(), "two inputs came from another node");
     assert_eq!(rows.len(), 7, "{rows:?}");
-    assert_eq!(rows[0], (3, label("bright")));
-    assert!(matches!(&rows[1], (4, Outcome::Undecodable(e)) if e.contains("not an image")));
-    assert!(matches!(&rows[2], (5, Outcome::Unavailable(e)) if e.contains("is damaged")));
-    assert!(matches!(&rows[3], (6, Outcome::Unavailable(e)) if e.contains("no replica")));
-    assert_eq!(rows[4], (7, label("dark")));
-    assert_eq!(rows[5], (8, label("dark")));
+    assert_eq!(rows[0], (3, label("bright").into()));
+    assert!(
+        matches!(&rows[1], (4, Err(InputFailure::Undecodable(e))) if e.contains("not an image"))
+    );
+    assert!(matches!(&rows[2], (5, Err(InputFailure::Unavailable(e))) if e.contains("is damaged")));
+    assert!(matches!(&rows[3], (6, Err(InputFailure::Unavailable(e))) if e.contains("no replica")));
+    assert_eq!(rows[4], (7, label("dark").into()));
+    assert_eq!(rows[5], (8, label("dark").into()));
     // A non-finite output fails only its own row, not the rest of the batch.
-    assert!(matches!(&rows[6], (9, Outcome::Error(e)) if e.contains("contains NaN")));
+    assert!(matches!(&rows[6], (9, Err(InputFailure::Error(e))) if e.contains("contains NaN")));
 }
 
 #[test]
@@ -466,12 +462,14 @@ fn a_panic_during_inference_gives_an_error_row() {
     let workers = workers(Arc::new(blobs));
     workers.load.send(load(b"weights", (1, 2))).expect("sent");
     workers.results.recv_timeout(TIMEOUT).expect("a load result");
-    let assignment = assignment(vec![assigned(0, 10, &image, vec![])], Vec::new());
+    let assignment = assignment(vec![assigned(0, 10, &image, vec![])]);
     workers.tasks.send(AssignedTask::new(assignment, Time(0))).expect("sent");
     let Ok(NodeEvent::TaskDone(result)) = workers.results.recv_timeout(TIMEOUT) else {
         panic!("no rows");
     };
-    assert!(matches!(&result.rows[..], [(0, Outcome::Error(reason))] if reason.contains("panic")));
+    assert!(
+        matches!(&result.rows[..], [(0, Err(InputFailure::Error(reason)))] if reason.contains("panic"))
+    );
 }
 
 #[test]
@@ -497,7 +495,7 @@ fn hinted_inputs_are_prefetched() {
         assigned(3, 99, b"nowhere", vec![]),
         assigned(1, 11, &png(80), vec![]),
     ];
-    let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
+    let mut first = assignment(vec![assigned(0, 10, &png(0), vec![])]);
     first.prefetches = vec![Prefetch {
         model: model_key(),
         decoding: Decoding::default(),
@@ -507,25 +505,26 @@ fn hinted_inputs_are_prefetched() {
     let (waiting, next) = bounded(1);
     assert!(preprocessor.advance(&next));
     // A waiting task interrupts the prefetch, so work is left once that task is taken away.
-    waiting.send(task(assignment(vec![], vec![]))).expect("the channel is empty");
+    waiting.send(task(assignment(vec![]))).expect("the channel is empty");
     assert!(preprocessor.advance(&next));
     next.recv().expect("the task is queued");
     assert!(preprocessor.advance(&next), "prefetching must yield to a waiting task");
     assert!(!preprocessor.advance(&next));
     // Remove the replicas to prove that they are not read again.
     blobs.remove(&[blob(11), blob(12)]).expect("removed");
-    preprocessor.begin(task(assignment(inputs, vec![])));
+    preprocessor.begin(task(assignment(inputs)));
     while preprocessor.advance(&next) {}
     let Work::Local(local) = tasks.try_iter().last().expect("a task").work else {
         panic!("the model is not an endpoint");
     };
-    let outcomes = local.pass.run(&Default::default(), |_| {}).outcomes;
-    let [(2, bright), (1, Outcome::Error(gray)), (3, Outcome::Unavailable(_))] = &outcomes[..]
+    let outcomes = local.pass.run(&Default::default(), |_| {}).take_results();
+    let [(2, bright), (1, Err(InputFailure::Error(gray))), (3, Err(InputFailure::Unavailable(_)))] =
+        &outcomes[..]
     else {
         panic!("{outcomes:?}");
     };
     let ranking = vec![("bright".into(), 0.75)];
-    assert_eq!(*bright, classification::row(&OutputSpec::default(), ranking, None));
+    assert_eq!(*bright, classification::row(&OutputSpec::default(), ranking, None).into());
     assert!(gray.contains("contains NaN"), "{gray}");
 }
 
@@ -549,13 +548,15 @@ fn failed_model_load_reports_its_reason_and_leaves_tasks_retryable() {
         );
     }
     assert_eq!(workers.loads.load(Ordering::SeqCst), 1);
-    let task = assignment(vec![assigned(0, 10, &png(0), vec![])], vec![]);
+    let task = assignment(vec![assigned(0, 10, &png(0), vec![])]);
     workers.tasks.send(AssignedTask::new(task, Time(0))).expect("sent");
     let done = workers.results.recv_timeout(TIMEOUT).expect("rows");
     let NodeEvent::TaskDone(TaskResult { rows, .. }) = done else {
         panic!("{done:?}");
     };
-    assert!(matches!(&rows[..], [(0, Outcome::Postponed(e))] if e.contains("not loaded")));
+    assert!(
+        matches!(&rows[..], [(0, Err(InputFailure::Postponed(e)))] if e.contains("not loaded"))
+    );
     workers.shared.supervisor.set_stopping();
     drop((workers.load, workers.tasks));
     assert_eq!(workers.shared.supervisor.join("", TIMEOUT), [""; 0]);

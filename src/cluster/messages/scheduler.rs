@@ -14,13 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_types::calls::{CallReport, Usage};
-use dlc_types::encoding::stored::since;
+use dlc_types::encoding::stored::{converted, since};
 use dlc_types::failure::LoadFailure;
+use dlc_types::input_result::InputFailure;
 use dlc_types::job::{Decoding, JobSpec, OutputSpec};
 use dlc_types::metrics::stages::StageTimes;
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
-use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::outcome::{Outcome, OutcomeV4, RowBytes};
 use dlc_types::parts::{InspectionRequest, WriterStatus};
 use dlc_types::source::listing::{Access, ListedPage};
 use dlc_types::source::omissions::Tally;
@@ -42,7 +43,7 @@ use crate::scheduler::writer::{InspectionReply, LookupReply, LookupRequest, Writ
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
     /// The row itself, or its error.
-    Small(Outcome),
+    Small(#[serde(deserialize_with = "converted::<5, OutcomeV4, _, _>")] Outcome),
     /// A row that equals an earlier row of its job, except for its last four bytes, such as the
     /// confidence after the same label.
     Compressed {
@@ -289,7 +290,7 @@ pub struct TaskReport {
     pub held_bytes: u64,
     /// The inputs that have failed, with their errors. Each is described in full, so that another
     /// node can retry it without reading its split.
-    pub failures: Vec<(Arc<Input>, Outcome)>,
+    pub failures: Vec<(Arc<Input>, InputFailure)>,
     /// The inputs with more tiles or boxes than fit into one task, or that await an answer.
     pub unfinished: InputSet,
     /// How many tiles or boxes the unfinished inputs have left.

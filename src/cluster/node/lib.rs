@@ -58,7 +58,7 @@ use dlc_messages::client::Reply;
 use dlc_messages::peer::{ForwardId, PeerMessage};
 use dlc_messages::scheduler::SchedulerMessage;
 use dlc_messages::scheduler::listing::ListRequest;
-use dlc_messages::scheduler::task::{Listed, Task};
+use dlc_messages::scheduler::task::Listed;
 use dlc_messages::sdfs::LocatedVersion;
 use dlc_raft::{CORRUPT_LOG_ADVICE, Payload, Raft};
 use dlc_scheduler::worker::{Worker, WorkerOutput};
@@ -439,8 +439,7 @@ impl Node {
     fn stop_needless_task(&mut self) {
         // A job that this node does not know yet may be in a log entry that is still on its way.
         let jobs = &self.ctx.state.jobs;
-        let has_ended =
-            |job| jobs.job(job).is_some_and(|job| job.cancelled || job.completed.is_some());
+        let has_ended = |job| jobs.job(job).is_some_and(|job| job.is_aborted() || job.has_ended());
         if self.worker.poll_stop(has_ended) {
             self.ctx.outputs.push_back(Output::StopTask);
         }
@@ -470,19 +469,6 @@ impl Node {
         }
     }
 
-    /// Starts `task`, and tells it where the live holders of its inputs are.
-    fn run_task(&mut self, mut task: Task) {
-        let prefetched = task.prefetches.iter().flat_map(|prefetch| &prefetch.inputs);
-        for node in task.inputs.iter().chain(prefetched).flat_map(|input| &input.holders) {
-            if !task.holders.contains_key(node)
-                && let Some(member) = self.ctx.view.members.get(node)
-            {
-                task.holders.insert(node.clone(), member.clone());
-            }
-        }
-        self.ctx.outputs.push_back(Output::Run(task));
-    }
-
     fn handle_listed(&mut self, request: ListRequest, listed: Option<Listed>) {
         // Only the request for a section has a read id.
         if request.read.is_some() {
@@ -507,8 +493,10 @@ impl Node {
                 coordinator.handle_worker_report(ctx, &from, *report)
             }),
             SchedulerMessage::Assign(assignment) => {
-                if let Some(task) = self.worker.accept(self.ctx.now, &from.node, *assignment) {
-                    self.run_task(task);
+                if let Some(task) =
+                    self.worker.accept(self.ctx.now, &from.node, *assignment, &self.ctx.view)
+                {
+                    self.ctx.outputs.push_back(Output::Run(task));
                 }
             }
             SchedulerMessage::List(request) => {

@@ -341,7 +341,7 @@ impl ReplicatedState {
         // A cancelled job does not count, so that a command can be run again at once. The new job
         // opens the table when the old job has ended.
         if let Some(parts) = spec.parts()
-            && let Some(other) = self.jobs.writing_to(&parts.root).find(|job| !job.cancelled)
+            && let Some(other) = self.jobs.writing_to(&parts.root).find(|job| !job.is_aborted())
         {
             let root = other.spec.parts().unwrap_or(parts).root.clone();
             return Err(Refusal::DestinationBusy { job: other.id, root });

@@ -13,6 +13,7 @@ mod estimate;
 mod held_rows;
 mod inputs;
 mod job;
+mod job_v4;
 pub(crate) mod latency;
 mod listing;
 mod pace;
@@ -20,6 +21,8 @@ mod prefixes;
 mod rows;
 mod snapshot;
 mod splits;
+mod statistics;
+mod status;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -40,9 +43,11 @@ use serde::{Deserialize, Serialize};
 
 pub use self::held_rows::HeldRows;
 pub use self::inputs::{Inputs, StoredInputs};
-pub(crate) use self::job::ASSIGNED_WINDOW;
 pub use self::job::Job;
 pub use self::listing::{Listing, Split};
+pub(crate) use self::statistics::ASSIGNED_WINDOW;
+pub use self::statistics::Statistics;
+use self::status::{Abort, Status};
 pub use self::writing::Writing;
 
 /// Maximum batch size. The coordinator refuses larger values, and this module clamps them.
@@ -169,7 +174,7 @@ impl Jobs {
     /// Applies `change` to `job`, unless the job has ended. `change` returns whether it has
     /// modified the job, and this method passes that result on.
     fn update(&mut self, job: JobId, change: impl FnOnce(&mut Job) -> bool) -> bool {
-        let Some(job) = self.jobs.get_mut(&job).filter(|job| job.completed.is_none()) else {
+        let Some(job) = self.jobs.get_mut(&job).filter(|job| !job.has_ended()) else {
             return false;
         };
         let has_changed = change(job);
@@ -261,10 +266,10 @@ impl Jobs {
     /// inputs, and of inputs that already have a row are ignored.
     pub fn record_rows(&mut self, task: &FinishedTask) -> u64 {
         let Some(job) = self.jobs.get_mut(&task.job) else { return 0 };
-        let had_begun = job.has_begun();
+        let had_begun = job.statistics.has_begun();
         let added = job.record_rows(task, self.uptime);
         // A job begins with its first task, because until then it may wait for its model or source.
-        if job.has_begun() && !had_begun {
+        if job.statistics.has_begun() && !had_begun {
             self.restart_rate_windows(
                 self.uptime.saturating_sub(Duration::from_nanos(task.elapsed)),
             );
@@ -279,7 +284,7 @@ impl Jobs {
     /// unfair for 10 s.
     fn restart_rate_windows(&mut self, start: Duration) {
         for job in self.jobs.values_mut().filter(|job| !job.is_done_computing()) {
-            job.restart_rate_window(start);
+            job.statistics.restart_rate_window(start);
         }
     }
 
@@ -298,20 +303,20 @@ impl Jobs {
             record.status(false) == JobStatus::Cancelled && control == JobControl::Cancel;
         // A job may wait for its workers or its destination even when it has all its rows.
         let is_storing = record.is_writing() || !record.held.is_empty();
-        let has_ended = record.cancelled || record.is_done_computing() && !is_storing;
+        let has_ended = record.is_aborted() || record.is_done_computing() && !is_storing;
         if has_ended && !is_repeated_cancel {
             return Err(Refusal::JobEnded(job));
         }
         match control {
-            JobControl::Pause => record.paused = true,
-            JobControl::Resume if record.paused => {
-                record.paused = false;
+            JobControl::Pause => record.status = Status::Paused,
+            JobControl::Resume if record.is_paused() => {
+                record.status = Status::Running;
                 // The pause must not count as a stall.
                 record.progress_uptime = self.uptime;
                 self.restart_rate_windows(self.uptime);
             }
             JobControl::Resume => {}
-            JobControl::Cancel => record.cancelled = true,
+            JobControl::Cancel => record.status.stop(Abort::Cancelled),
             JobControl::Weight(weight) => record.spec.weight = weight.clamp(1, WEIGHT_MAX),
         }
         self.revision += 1;

@@ -47,11 +47,11 @@ use dlc_types::downloads::{DownloadOrder, DownloadReport};
 use dlc_types::failpoints::Failpoint;
 use dlc_types::model::ModelKey;
 use dlc_types::parts::WriterStatus;
-use dlc_types::{Incarnation, InputSet, JobId, NodeId, Term, Time, failpoints};
+use dlc_types::{Incarnation, InputSet, JobId, NodeId, Term, Time, View, failpoints};
 
 use crate::state::Jobs;
 use crate::worker::calls::OpenCalls;
-use crate::worker::lease::{LeasedInput, OwnLease};
+use crate::worker::lease::{OwnLease, live_holders};
 use crate::worker::loaded_models::LoadedModels;
 use crate::worker::row_store::RowStore;
 use crate::worker::shard_reader::ShardReader;
@@ -242,7 +242,7 @@ impl Worker {
         if self.revision != jobs.revision() {
             self.revision = jobs.revision();
             self.drop_jobs(|job| {
-                jobs.has_ended(job) || jobs.job(job).is_some_and(|job| job.cancelled)
+                jobs.has_ended(job) || jobs.job(job).is_some_and(|job| job.is_aborted())
             });
         }
     }
@@ -256,9 +256,15 @@ impl Worker {
         }
     }
 
-    /// Returns the task of `assignment`, if the node accepts it. The caller must then fill in
-    /// [`Task::holders`], run the task, and call [`Worker::handle_result`].
-    pub fn accept(&mut self, now: Time, from: &NodeId, mut assignment: Assignment) -> Option<Task> {
+    /// Returns the task of `assignment`, if the node accepts it. The caller must then run the
+    /// task, and call [`Worker::handle_result`].
+    pub fn accept(
+        &mut self,
+        now: Time,
+        from: &NodeId,
+        mut assignment: Assignment,
+        view: &View,
+    ) -> Option<Task> {
         if !self.follows(from, assignment.id.term) {
             return None;
         }
@@ -281,7 +287,7 @@ impl Worker {
         if let Some(hold) = &assignment.hold {
             self.rows.begin_task(assignment.job, hold);
         }
-        let task = self.begin_task(assignment);
+        let task = self.begin_task(assignment, view);
         // The update that describes the inputs was lost, and the leader must lease them again.
         if task.inputs.is_empty() {
             self.handle_result(now, TaskResult::new(task.id, Vec::new(), Duration::ZERO));
@@ -290,22 +296,28 @@ impl Worker {
         Some(task)
     }
 
-    fn begin_task(&mut self, assignment: Assignment) -> Task {
+    fn begin_task(&mut self, assignment: Assignment, view: &View) -> Task {
         let lease = self.leases.entry(assignment.job).or_default();
         let leased = lease.begin_task(&assignment.inputs);
-        let mut inputs = Vec::from_iter(leased.iter().map(LeasedInput::for_task));
-        self.running = Some(AcceptedTask::new(&assignment, leased, lease.unfinished()));
+        let mut inputs =
+            Vec::from_iter(leased.iter().map(|input| lease.task_input(input.head.index, view)));
+        self.running = Some(AcceptedTask::new(&assignment, leased, lease));
         let Assignment { id, job, model, output, parameters, isolates_decoder, .. } = assignment;
         let canary = assignment.canary.as_ref().map(|(canary, _)| canary.index);
         // A task that retries failed inputs may also get a canary, which the job has read
         // successfully before. Reading it again shows whether the dataset is still accessible.
         if let Some((Canary { index, content }, holders)) = assignment.canary {
+            let holders = live_holders(&holders, view);
             inputs.push(TaskInput { index, content, holders, image: None, version: None });
         }
         let mut prefetches = Vec::new();
         for UpcomingJob { job, model, decoding, depth } in assignment.upcoming {
             let Some(lease) = self.leases.get_mut(&job) else { continue };
-            prefetches.push(Prefetch { model, decoding, inputs: lease.prefetch(depth as usize) });
+            prefetches.push(Prefetch {
+                model,
+                decoding,
+                inputs: lease.prefetch(depth as usize, view),
+            });
         }
         let unfinished = self.leases.iter().filter(|(_, lease)| !lease.unfinished().is_empty());
         let unfinished_jobs = unfinished.map(|(job, _)| *job).collect();
@@ -317,7 +329,6 @@ impl Worker {
             parameters,
             inputs,
             prefetches,
-            holders: BTreeMap::new(),
             isolates_decoder,
             unfinished_jobs,
             canary,

@@ -12,7 +12,7 @@ use dlc_image::{DecodedImage, Geometry, ImageError, InputSpec, View, isolated};
 use dlc_model::postprocess::extras;
 use dlc_os::compute_threads;
 use dlc_rows::Value;
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputFailure;
 use parking_lot::Mutex;
 
 use crate::extra_values::ExtraValues;
@@ -87,7 +87,7 @@ impl Prepared {
 }
 
 /// An image's pixels, or the reason why it could not be read or decoded.
-pub type Decoded = Result<Prepared, Outcome>;
+pub type Decoded = Result<Prepared, InputFailure>;
 
 /// Returns for how long this process has decoded so far, summed over all threads.
 pub(crate) fn total_time() -> Duration {
@@ -128,8 +128,8 @@ pub fn start_threads() {
 ///
 /// Each file is given as a function that reads it on a decoding thread. `on_done` must not block.
 /// It gets one result per file, in order: the read error, or a [`Decoded`]. A decoding failure is
-/// [`Outcome::Undecodable`] if the file is certainly at fault, [`Outcome::Unavailable`] if this
-/// machine lacks its decoder, and otherwise [`Outcome::Error`].
+/// [`InputFailure::Undecodable`] if the file is certainly at fault, [`InputFailure::Unavailable`] if this
+/// machine lacks its decoder, and otherwise [`InputFailure::Error`].
 pub fn spawn<E: Send + 'static>(
     files: impl IntoIterator<Item = (impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static, DecodeSpec)>,
     on_done: impl FnOnce(Vec<Result<Decoded, E>>) + Send + 'static,
@@ -169,7 +169,7 @@ pub fn decode(file: Vec<u8>, spec: &DecodeSpec) -> Decoded {
 }
 
 /// Decodes all pixels of `files` in parallel.
-pub(crate) fn decode_fully(files: Vec<Vec<u8>>) -> Vec<Result<DecodedImage, Outcome>> {
+pub(crate) fn decode_fully(files: Vec<Vec<u8>>) -> Vec<Result<DecodedImage, InputFailure>> {
     run_all(files.into_iter().map(|file| {
         let time_max = dlc_image::decoding_time_max(&file);
         let work = move || {
@@ -188,7 +188,7 @@ pub(crate) fn decode_fully(files: Vec<Vec<u8>>) -> Vec<Result<DecodedImage, Outc
 pub(crate) fn cut(
     regions: Vec<(Arc<DecodedImage>, Geometry)>,
     input: &InputSpec,
-) -> Vec<Result<Result<View, ImageError>, Outcome>> {
+) -> Vec<Result<Result<View, ImageError>, InputFailure>> {
     run_all(regions.into_iter().map(|(image, region)| {
         let input = input.clone();
         let work = move || match image.view(region, &input) {
@@ -204,7 +204,7 @@ pub(crate) fn cut(
 /// results.
 fn run_all<T: Send + 'static>(
     jobs: impl Iterator<Item = (Duration, impl FnOnce() -> Result<T, DecodeError> + Send + 'static)>,
-) -> Vec<Result<T, Outcome>> {
+) -> Vec<Result<T, InputFailure>> {
     let mut replies = Vec::new();
     for (time_max, work) in jobs {
         let (sender, reply) = crossbeam_channel::bounded(1);
@@ -270,30 +270,30 @@ fn run_watched<T: 'static>(
     watch: Watch,
     time_max: Duration,
     work: impl FnOnce() -> Result<T, DecodeError>,
-    reply: impl FnOnce(Result<T, Outcome>) + Send + 'static,
+    reply: impl FnOnce(Result<T, InputFailure>) + Send + 'static,
 ) {
     watch.run(
         time_max,
         || run_timed(work),
         move |result| match result {
             Ok(finished) => reply(finished),
-            Err(Overdue) => reply(Err(Outcome::Error(ImageError::TimeLimit.to_string()))),
+            Err(Overdue) => reply(Err(InputFailure::Error(ImageError::TimeLimit.to_string()))),
         },
     );
 }
 
 /// Runs `work`, adds its duration to [`TOTAL_TIME`], and turns an error or a panic into the failure
 /// that is reported for the image.
-fn run_timed<T>(work: impl FnOnce() -> Result<T, DecodeError>) -> Result<T, Outcome> {
+fn run_timed<T>(work: impl FnOnce() -> Result<T, DecodeError>) -> Result<T, InputFailure> {
     let started = Instant::now();
     let result = catch_unwind(AssertUnwindSafe(work));
     TOTAL_TIME.fetch_add(started.elapsed().as_nanos() as u64, Ordering::Relaxed);
     match result {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(DecodeError::NoDecoder(reason))) => Err(Outcome::Unavailable(reason)),
-        Ok(Err(DecodeError::Invalid(reason))) => Err(Outcome::Undecodable(reason)),
-        Ok(Err(error)) => Err(Outcome::Error(error.to_string())),
-        Err(_) => Err(Outcome::Error(PANIC_MESSAGE.into())),
+        Ok(Err(DecodeError::NoDecoder(reason))) => Err(InputFailure::Unavailable(reason)),
+        Ok(Err(DecodeError::Invalid(reason))) => Err(InputFailure::Undecodable(reason)),
+        Ok(Err(error)) => Err(InputFailure::Error(error.to_string())),
+        Err(_) => Err(InputFailure::Error(PANIC_MESSAGE.into())),
     }
 }
 

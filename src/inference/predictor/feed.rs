@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dlc_os::compute_threads;
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputFailure;
 use parking_lot::{Condvar, Mutex};
 
 use crate::decoder::{Decoded, Prepared};
@@ -28,7 +28,7 @@ pub type Batch = Vec<(u32, Prepared)>;
 #[derive(Default)]
 pub(crate) struct Remainder {
     /// The indices and errors of the images that could not be read or decoded.
-    pub(crate) failures: Vec<(u32, Outcome)>,
+    pub(crate) failures: Vec<(u32, InputFailure)>,
     /// The time from the creation of the image queue until it was closed.
     pub(crate) open_time: Duration,
 }
@@ -78,7 +78,7 @@ impl Feed {
                 state.bytes += prepared.bytes();
                 state.images.push_back((index, prepared));
             }
-            Err(outcome) => state.remainder.failures.push((index, outcome)),
+            Err(failure) => state.remainder.failures.push((index, failure)),
         }
         if self.is_ready(&state) {
             self.has_batch.notify_one();
@@ -118,7 +118,7 @@ impl Feed {
 
     /// Takes the indices and errors of the images that could not be read or decoded. Call it once
     /// [`Feed::take`] has returned `None`.
-    pub fn take_failures(&self) -> Vec<(u32, Outcome)> {
+    pub fn take_failures(&self) -> Vec<(u32, InputFailure)> {
         self.take_remainder().failures
     }
 

@@ -9,6 +9,7 @@ use dlc_image::Warning;
 use dlc_model::postprocess::StopSignal;
 use dlc_os::compute_threads;
 use dlc_types::failure::{Failure, Fault};
+use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::metrics::stages::{Stage, StageTimes};
 use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
 use parking_lot::{Mutex, RwLock};
@@ -61,6 +62,8 @@ pub struct PassResult {
     /// The rows, and the errors that concern a single image. An image has no outcome if a runner
     /// has broken, or if the pass has used up its time or its memory. It must then run again.
     pub outcomes: Vec<(u32, Outcome)>,
+    /// The images that could not be read or decoded, and so have no outcome.
+    failures: Vec<(u32, InputFailure)>,
     /// Why a runner has broken, if one has. The caller must then load the model again.
     pub runner_failure: Option<Failure>,
     /// The batches whose runner has broken, until the pass has quarantined their images.
@@ -185,7 +188,7 @@ impl Pass {
         let mut result = result.into_inner();
         result.runner_failure = self.final_failure(result.runner_failure, &quarantine.lock());
         let remainder = self.feed.take_remainder();
-        result.outcomes.extend(remainder.failures);
+        result.failures = remainder.failures;
         result.times.open_time = remainder.open_time;
         result.times.concurrent_decoding = decoder::total_time().saturating_sub(earlier_decoding);
         for (now, earlier) in self.model.busy_times().into_iter().zip(earlier_inference) {
@@ -395,6 +398,13 @@ impl PassResult {
     /// Returns whether another batch may begin: the runners work, and the rows leave room.
     fn can_take_more(&self, row_bytes_max: usize) -> bool {
         self.runner_failure.is_none() && self.row_bytes < row_bytes_max
+    }
+
+    /// Takes the outcomes, followed by the failures of the images that did not reach the model.
+    pub fn take_results(&mut self) -> Vec<(u32, InputResult)> {
+        let outcomes = self.outcomes.drain(..).map(|(index, outcome)| (index, outcome.into()));
+        let failures = self.failures.drain(..).map(|(index, failure)| (index, Err(failure)));
+        outcomes.chain(failures).collect()
     }
 
     /// Adds the result of one `batch`.

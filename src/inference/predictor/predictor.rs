@@ -12,6 +12,7 @@ use dlc_model::manifest::Manifest;
 use dlc_model::weights::WeightsFile;
 use dlc_os::compute_threads;
 use dlc_types::failure::{Failure, Fault, RECOVERY_TIME_MAX, RestartBackoff};
+use dlc_types::input_result::InputFailure;
 use dlc_types::model::precision::{ArithmeticChoice, Precision};
 use dlc_types::outcome::Outcome;
 use parking_lot::Mutex;
@@ -36,11 +37,11 @@ pub trait ImageFile: Clone + Send + 'static {
     /// # Errors
     ///
     /// The file cannot be read. The error is the outcome that the image gets instead of a row.
-    fn read(self) -> Result<Vec<u8>, Outcome>;
+    fn read(self) -> Result<Vec<u8>, InputFailure>;
 }
 
 impl ImageFile for Vec<u8> {
-    fn read(self) -> Result<Vec<u8>, Outcome> {
+    fn read(self) -> Result<Vec<u8>, InputFailure> {
         Ok(self)
     }
 }
@@ -139,27 +140,28 @@ impl<'a> Predictor<'a> {
         spec: &RowSpec,
     ) -> Result<Vec<Row>, Failure> {
         self.quarantine.get_mut().release_all();
-        let mut outcomes = BTreeMap::new();
+        let mut results = BTreeMap::new();
         let mut warnings = BTreeMap::new();
         let mut pending = Vec::from_iter(0..files.len() as u32);
         let mut backoff = RestartBackoff::default();
         let mut waited = Duration::ZERO;
         loop {
-            let result = match self.replace_broken_runners() {
+            let mut result = match self.replace_broken_runners() {
                 Ok(()) => self.run_pass(files, &pending, spec),
                 Err(failure) => PassResult::failed(failure),
             };
-            outcomes.extend(result.outcomes.iter().cloned());
+            let attempts = result.take_results();
+            results.extend(attempts.iter().cloned());
             warnings.extend(result.warnings);
-            pending.retain(|index| !outcomes.contains_key(index));
+            pending.retain(|index| !results.contains_key(index));
             if pending.is_empty() {
                 break;
             }
             let failure = result.runner_failure.expect("only a broken runner leaves out images");
-            if result.outcomes.iter().any(|(_, outcome)| !outcome.is_error()) {
+            if attempts.iter().any(|(_, attempt)| attempt.is_ok()) {
                 waited = Duration::ZERO;
             }
-            let delay = backoff.record_failure(failure.fault, &result.outcomes);
+            let delay = backoff.record_failure(failure.fault, &attempts);
             waited += delay;
             if waited > RECOVERY_TIME_MAX {
                 let reason = format!("{failure}. Restarting its runner has not helped");
@@ -170,8 +172,9 @@ impl<'a> Predictor<'a> {
                 (self.sleep)(delay);
             }
         }
-        let mut rows = Vec::with_capacity(outcomes.len());
-        for (index, outcome) in outcomes {
+        let mut rows = Vec::with_capacity(results.len());
+        for (index, result) in results {
+            let outcome = result.map_or_else(Outcome::from, Outcome::Row);
             rows.push(Row { outcome, warning: warnings.remove(&index) });
         }
         Ok(rows)

@@ -150,7 +150,7 @@ impl<'a> Regions<'a> {
         for (index, image) in indices.into_iter().zip(decoder::decode_fully(files)) {
             match image {
                 Ok(image) => self.input(index).set_image(image, output),
-                Err(outcome) => self.input(index).finish(outcome),
+                Err(failure) => self.input(index).finish(failure.into()),
             }
         }
     }
@@ -177,7 +177,7 @@ impl<'a> Regions<'a> {
                 Ok(Err(error)) => {
                     step.regions.push((index, Some(Outcome::Error(error.to_string()))))
                 }
-                Err(outcome) => owner.finish(outcome),
+                Err(failure) => owner.finish(failure.into()),
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use dlc_messages::scheduler::task::Task;
 use dlc_types::JobId;
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputResult;
 
 use crate::event_loop::Sim;
 use crate::network::HostId;
@@ -46,7 +46,7 @@ impl Sim {
     }
 
     /// Allows one more run of each input that a broken runner has left without one of the `rows`.
-    pub fn excuse_lost_inputs(&mut self, assignment: &Task, rows: &[(u32, Outcome)]) {
+    pub fn excuse_lost_inputs(&mut self, assignment: &Task, rows: &[(u32, InputResult)]) {
         for input in &assignment.inputs {
             let has_row = rows.iter().any(|(index, _)| *index == input.index);
             let runs = self.checker.assignment_counts.get_mut(&(assignment.job, input.index));
@@ -58,6 +58,8 @@ impl Sim {
 
     fn is_cancelled_on_any_node(&self, job: JobId) -> bool {
         let processes = self.hosts.iter().filter_map(|host| host.process());
-        processes.filter_map(|process| process.node.state().jobs.job(job)).any(|job| job.cancelled)
+        processes
+            .filter_map(|process| process.node.state().jobs.job(job))
+            .any(|job| job.is_aborted())
     }
 }

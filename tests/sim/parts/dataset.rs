@@ -128,7 +128,7 @@ pub fn outcome_of(locator: &Locator) -> Option<Outcome> {
         health if health == Health::Good as u64 => prediction(&name, stamp.revision),
         health if health == Health::Bad as u64 => Outcome::Error(BAD_IMAGE.into()),
         health if health == Health::Undecodable as u64 => Outcome::Undecodable(BAD_IMAGE.into()),
-        _ => Outcome::Unavailable(OUTAGE.into()),
+        _ => Outcome::Unread(OUTAGE.into()),
     })
 }
 

@@ -214,7 +214,7 @@ fn stage(mut staging: Staging, storage: &MemoryStorage) -> Option<(UploadedFile,
 }
 
 fn is_settled(row: &Row) -> bool {
-    matches!(row.outcome, Outcome::Unavailable(_))
+    matches!(row.outcome, Outcome::Unread(_))
 }
 
 fn row(opened: &Opened, index: u32, file: ListedFile) -> Row {

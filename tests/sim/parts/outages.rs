@@ -26,7 +26,7 @@ fn find_job(sim: &Sim, job: JobId) -> Option<&Job> {
 
 /// Returns why `job` has failed, if it has.
 pub(super) fn failure_of(sim: &Sim, job: JobId) -> Option<&str> {
-    find_job(sim, job)?.failure.as_deref()
+    find_job(sim, job)?.failure()
 }
 
 /// Gives the destination `defect` as soon as the second job has opened its table.
@@ -40,7 +40,7 @@ fn break_open_table(sim: &mut Sim, defect: Defect) {
 
 /// Ends the simulation with the second job, or after two hours.
 fn watch(sim: &mut Sim) {
-    let has_ended = find_job(sim, SECOND_JOB).is_some_and(|job| job.completed.is_some());
+    let has_ended = find_job(sim, SECOND_JOB).is_some_and(|job| job.has_ended());
     sim.finished = has_ended || sim.now > Time(0) + 2 * HOUR;
     // The limit on events is meant for a run of about a minute, so it applies to each minute.
     if sim.now.since(Time(0)).as_secs().is_multiple_of(MINUTE.as_secs()) {

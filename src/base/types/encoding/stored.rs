@@ -56,6 +56,23 @@ where
     if DECODED_VERSION.get() < ADDED { Ok(T::default()) } else { T::deserialize(deserializer) }
 }
 
+/// Deserializes a field whose type the version `CHANGED` has changed. An older value has the type
+/// `Old`, which is converted.
+///
+/// # Errors
+/// The value is not of the type that its version has.
+pub fn converted<'de, const CHANGED: u8, Old, T, D>(deserializer: D) -> Result<T, D::Error>
+where
+    Old: Deserialize<'de> + Into<T>,
+    T: Deserialize<'de>,
+    D: Deserializer<'de>,
+{
+    if DECODED_VERSION.get() < CHANGED {
+        return Ok(Old::deserialize(deserializer)?.into());
+    }
+    T::deserialize(deserializer)
+}
+
 /// Returns whether `bytes` are a [`Stored`] value from before the previous release.
 pub fn is_outdated(bytes: &[u8]) -> bool {
     matches!(bytes, [_, _, _, 1..PREVIOUS_VERSION, ..])

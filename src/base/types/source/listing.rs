@@ -278,7 +278,7 @@ impl ListedFile {
         match &self.locator {
             Ok(_) => None,
             Err(reason) if kind == IdentityKind::Invalid => Some(Outcome::Error(reason.clone())),
-            Err(reason) => Some(Outcome::Unavailable(reason.clone())),
+            Err(reason) => Some(Outcome::Unread(reason.clone())),
         }
     }
 }

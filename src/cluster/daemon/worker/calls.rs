@@ -53,9 +53,12 @@ impl CallPass {
         let started = Instant::now();
         let read = self.queue_calls();
         let collected = self.caller.collect(&self.inputs, self.is_closing);
-        let mut task = TaskResult::new(id, self.feed.take_failures(), Duration::ZERO);
+        let mut task = TaskResult::new(id, Vec::new(), Duration::ZERO);
+        for (input, failure) in self.feed.take_failures() {
+            task.rows.push((input, Err(failure)));
+        }
         for FinishedCall { input, outcome, warning } in collected.finished {
-            task.rows.push((input, outcome));
+            task.rows.push((input, outcome.into()));
             task.warnings.extend(warning.map(|text| (input, text)));
         }
         task.unfinished = collected.unfinished;

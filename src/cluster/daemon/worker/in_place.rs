@@ -24,10 +24,10 @@ use dlc_os::compute_threads;
 use dlc_predictor::decoder;
 use dlc_predictor::decoder::{DecodeSpec, Decoded};
 use dlc_storage::{Body, IoThreads, Operation, RootError, Shares, SourceError};
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputFailure;
 use dlc_types::source::listing::Locator;
 
-use super::inputs::{InputKey, SharedInput, check_file_size, error_row, unavailable};
+use super::inputs::{InputKey, check_file_size, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
 /// Minimum memory budget for the files and pixels that are being read or decoded, in bytes. A group
@@ -57,7 +57,11 @@ const FAIL_AFTER: Duration = Duration::from_secs(50);
 /// An input to read and decode.
 pub(crate) struct ReadRequest {
     pub(crate) key: InputKey,
-    pub(crate) input: SharedInput,
+    pub(crate) file: SharedFile,
+    /// The encoded image, if the node has already read it while listing its shard.
+    pub(crate) image: Option<EncodedImage>,
+    /// See [`TaskInput::version`](dlc_messages::scheduler::task::TaskInput::version).
+    pub(crate) version: Option<u64>,
     pub(crate) spec: Arc<DecodeSpec>,
 }
 
@@ -75,7 +79,7 @@ enum Origin {
     /// A complete path or URL from a list file, which needs no root.
     Address {
         address: Arc<str>,
-        /// See [`SharedInput::version`].
+        /// See [`ReadRequest::version`].
         version: Option<u64>,
     },
 }
@@ -246,7 +250,7 @@ impl InPlaceReader {
                 self.finished.extend(fail(&chunk.reads, unavailable(describe(FAIL_AFTER))));
             } else if chunk.is_overdue {
                 self.finished
-                    .extend(fail(&chunk.reads, Outcome::Postponed(describe(POSTPONE_AFTER))));
+                    .extend(fail(&chunk.reads, InputFailure::Postponed(describe(POSTPONE_AFTER))));
             }
         }
         let to_split =
@@ -269,8 +273,10 @@ impl InPlaceReader {
 
     /// Resolves the location of a request's input. If the input cannot be read, records the failure
     /// for the next poll and returns `None`.
-    fn locate(&mut self, ReadRequest { key, input, spec }: ReadRequest) -> Option<QueuedRead> {
-        match locate_file(&self.sources, input) {
+    fn locate(&mut self, request: ReadRequest) -> Option<QueuedRead> {
+        let located = locate_file(&self.sources, &request);
+        let ReadRequest { key, spec, .. } = request;
+        match located {
             Ok(file) => Some(QueuedRead { key, file, spec, is_alone: false }),
             Err(failure) => {
                 self.finished.push(FinishedRead { key, decoded: Err(failure) });
@@ -369,10 +375,10 @@ impl QueuedRead {
     }
 }
 
-fn fail(reads: &[QueuedRead], outcome: Outcome) -> impl Iterator<Item = FinishedRead> {
+fn fail(reads: &[QueuedRead], failure: InputFailure) -> impl Iterator<Item = FinishedRead> {
     reads
         .iter()
-        .map(move |read| FinishedRead { key: read.key.clone(), decoded: Err(outcome.clone()) })
+        .map(move |read| FinishedRead { key: read.key.clone(), decoded: Err(failure.clone()) })
 }
 
 /// Opens a job's input directory, unless it has been replaced since it was verified. May block.
@@ -385,30 +391,33 @@ fn open_verified(shares: &Shares, root: &VerifiedRoot) -> Result<Source, RootErr
     Ok(source.resuming(decompressors))
 }
 
-/// Determines where to read `input`. The error is the outcome of an input that cannot be read now.
-fn locate_file(sources: &JobSources, input: SharedInput) -> Result<LocatedFile, Outcome> {
-    let SharedInput { file: SharedFile { job, index, locator, .. }, image, version } = input;
+/// Determines where to read the input of `request`, or why it cannot be read now.
+fn locate_file(sources: &JobSources, request: &ReadRequest) -> Result<LocatedFile, InputFailure> {
+    let SharedFile { job, index, locator, .. } = request.file.clone();
     let locator = locator.map_err(error_row)?;
-    let root = sources.verified_root(job).map_err(|fault| Outcome::Postponed(fault.to_string()))?;
+    let root =
+        sources.verified_root(job).map_err(|fault| InputFailure::Postponed(fault.to_string()))?;
     let origin = match &locator {
-        Locator::Address(address) => Origin::Address { address: address.clone(), version },
+        Locator::Address(address) => {
+            Origin::Address { address: address.clone(), version: request.version }
+        }
         _ => Origin::Job(root),
     };
     let downloaded = match locator.url() {
         None => None,
         Some(url) => match sources.downloader.result(job, index, url) {
             Some(Ok(body)) => Some(body),
-            Some(Err(error)) => return Err(Outcome::Unreadable(error.to_string())),
-            None => return Err(Outcome::Postponed("the URL is not downloaded yet".into())),
+            Some(Err(error)) => return Err(InputFailure::Unreadable(error.to_string())),
+            None => return Err(InputFailure::Postponed("the URL is not downloaded yet".into())),
         },
     };
-    let file = LocatedFile { origin, locator, image, downloaded };
+    let file = LocatedFile { origin, locator, image: request.image.clone(), downloaded };
     check_file_size(file.bytes())?;
     Ok(file)
 }
 
 /// Reads a group of files, which all have the same `Origin`. This may block forever.
-fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, Outcome>> {
+fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>, InputFailure>> {
     let mut in_memory = Vec::with_capacity(reads.len());
     let mut to_read = Vec::new();
     for QueuedRead { file, .. } in reads {
@@ -431,7 +440,7 @@ fn read_files(sources: &JobSources, reads: &[QueuedRead]) -> Vec<Result<Vec<u8>,
                 Ok(image) => Ok(image),
                 // Neither a retry nor another node could read this file.
                 Err(error) if sources.shares.is_final(&error) => {
-                    Err(Outcome::Unreadable(error.to_string()))
+                    Err(InputFailure::Unreadable(error.to_string()))
                 }
                 Err(error) => Err(unavailable(error)),
             });

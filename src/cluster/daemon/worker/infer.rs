@@ -92,16 +92,17 @@ impl LocalPass {
         self.pass.time_slice = TIME_SLICE;
         self.pass.row_size = RowSize::Limited;
         self.pass.row_bytes_max = TASK_ROW_BYTES_MAX;
-        let PassResult { mut outcomes, runner_failure, unfinished, warnings, times, .. } =
-            self.pass.run(&findings.quarantine, |size| {
-                shared.inference.begin_batch();
-                shared.counters.add(Counter::ImagesClassified, size as u64);
-            });
+        let mut pass_result = self.pass.run(&findings.quarantine, |size| {
+            shared.inference.begin_batch();
+            shared.counters.add(Counter::ImagesClassified, size as u64);
+        });
         let finished = shared.clock.now();
         shared.inference.end_batch(finished);
 
-        outcomes.sort_by_key(|(index, _)| *index);
-        let mut result = TaskResult::new(id, outcomes, Duration::ZERO);
+        let mut rows = pass_result.take_results();
+        rows.sort_by_key(|(index, _)| *index);
+        let PassResult { runner_failure, unfinished, warnings, times, .. } = pass_result;
+        let mut result = TaskResult::new(id, rows, Duration::ZERO);
         result.runner_failure = runner_failure;
         result.stages = times.stages(finished.since(assigned_at));
         result.choice = findings.checks.choice(&self.pass.model);

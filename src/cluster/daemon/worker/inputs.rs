@@ -10,14 +10,14 @@ use dlc_image::convert::{ConvertError, UNCONVERTED_BYTES_MAX};
 use dlc_image::{FILE_BYTES_MAX, check_memory};
 use dlc_messages::scheduler::leases::InputRef;
 use dlc_messages::scheduler::listing::SharedFile;
-use dlc_messages::scheduler::task::{EncodedImage, TaskInput};
+use dlc_messages::scheduler::task::TaskInput;
 use dlc_os::compute_threads;
 use dlc_predictor::decoder;
 use dlc_predictor::decoder::{DecodeSpec, Decoded};
+use dlc_types::input_result::InputFailure;
 use dlc_types::job::Decoding;
 use dlc_types::model::ModelKey;
-use dlc_types::outcome::Outcome;
-use dlc_types::{BlobId, Digest, LocatedBlob, Member, NodeId};
+use dlc_types::{BlobId, Digest, LocatedBlob};
 
 use crate::storage::reader::{ReplicaReader, read_local};
 
@@ -26,14 +26,14 @@ use crate::storage::reader::{ReplicaReader, read_local};
 pub(super) const BATCH_INPUTS_MAX: usize = 64;
 const BATCH_BYTES_MAX: u64 = 64 << 20;
 
-/// The outcome of an input whose content is at fault.
-pub(crate) fn error_row(reason: impl ToString) -> Outcome {
-    Outcome::Error(reason.to_string())
+/// The failure of an input whose content is at fault.
+pub(crate) fn error_row(reason: impl ToString) -> InputFailure {
+    InputFailure::Error(reason.to_string())
 }
 
-/// The outcome of an input that another node, or a later attempt, may be able to read.
-pub(crate) fn unavailable(reason: impl ToString) -> Outcome {
-    Outcome::Unavailable(reason.to_string())
+/// The failure of an input that another node, or a later attempt, may be able to read.
+pub(crate) fn unavailable(reason: impl ToString) -> InputFailure {
+    InputFailure::Unavailable(reason.to_string())
 }
 
 /// The result of [`read_and_decode`] for one input.
@@ -41,17 +41,7 @@ pub(crate) enum Fetched {
     /// The decoded image of an SDFS file, or the reason why it could not be read or decoded.
     Decoded(Decoded),
     /// An input in a share, which the caller still has to read and decode.
-    InPlace(SharedInput),
-}
-
-/// An input in a share.
-#[derive(Clone)]
-pub(crate) struct SharedInput {
-    pub(crate) file: SharedFile,
-    /// The encoded image, if the node has already read it while listing its shard.
-    pub(crate) image: Option<EncodedImage>,
-    /// See [`TaskInput::version`].
-    pub(crate) version: Option<u64>,
+    InPlace(SharedFile),
 }
 
 /// Identifies the content of an input.
@@ -69,8 +59,8 @@ pub(crate) struct Preparation {
 }
 
 impl Preparation {
-    pub(crate) fn key(&self, id: InputId) -> InputKey {
-        InputKey { id, model: self.model.digest, decoding: self.decoding }
+    pub(crate) fn key(&self, input: &TaskInput) -> InputKey {
+        InputKey { id: input.into(), model: self.model.digest, decoding: self.decoding }
     }
 }
 
@@ -83,40 +73,9 @@ pub(crate) struct InputKey {
     decoding: Decoding,
 }
 
-/// An input, with the information that is needed to read it.
-pub(crate) enum LocatedInput {
-    Stored(LocatedBlob),
-    Shared(SharedInput),
-}
-
-impl LocatedInput {
-    /// Locates `input`, looking up the nodes that have its replicas among the live `holders`.
-    pub(crate) fn new(input: &TaskInput, holders: &BTreeMap<NodeId, Member>) -> LocatedInput {
-        let own_holders = input.holders.iter().filter_map(|node| holders.get(node).cloned());
+impl From<&TaskInput> for InputId {
+    fn from(input: &TaskInput) -> InputId {
         match &input.content {
-            InputRef::Stored(blob) => LocatedInput::Stored(LocatedBlob {
-                blob: blob.clone(),
-                holders: own_holders.collect(),
-            }),
-            InputRef::Shared(file) => LocatedInput::Shared(SharedInput {
-                file: file.clone(),
-                image: input.image.clone(),
-                version: input.version,
-            }),
-        }
-    }
-
-    pub(crate) fn id(&self) -> InputId {
-        match self {
-            LocatedInput::Stored(file) => InputId::Stored(file.blob.id),
-            LocatedInput::Shared(input) => InputId::Shared(input.file.clone()),
-        }
-    }
-}
-
-impl From<&InputRef> for InputId {
-    fn from(content: &InputRef) -> InputId {
-        match content {
             InputRef::Stored(blob) => InputId::Stored(blob.id),
             InputRef::Shared(file) => InputId::Shared(file.clone()),
         }
@@ -124,13 +83,13 @@ impl From<&InputRef> for InputId {
 }
 
 /// Returns how many of the first `inputs` to pass to [`read_and_decode`] together.
-pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -> usize {
+pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a TaskInput>) -> usize {
     let mut bytes = 0;
     let mut count = 0;
     for input in inputs {
         // Only SDFS files count, because reads from shares have their own memory limit.
-        if let LocatedInput::Stored(file) = input {
-            bytes += file.blob.bytes;
+        if let InputRef::Stored(blob) = &input.content {
+            bytes += blob.bytes;
         }
         let exceeds_limits = count >= BATCH_INPUTS_MAX || bytes > BATCH_BYTES_MAX;
         if count >= compute_threads::count() && exceeds_limits {
@@ -146,28 +105,30 @@ pub(crate) fn batch_length<'a>(inputs: impl Iterator<Item = &'a LocatedInput>) -
 /// files that are not yet read are left out.
 pub(crate) fn read_and_decode(
     reader: &mut ReplicaReader,
-    inputs: &[LocatedInput],
+    inputs: &[TaskInput],
     spec: &DecodeSpec,
     should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Fetched> {
     let mut fetched = BTreeMap::new();
     let mut stored = Vec::new();
     for (position, input) in inputs.iter().enumerate() {
-        match input {
-            LocatedInput::Stored(file) if file.blob.bytes <= FILE_BYTES_MAX => {
-                stored.push((position, file));
+        let file = match &input.content {
+            InputRef::Stored(blob) => {
+                LocatedBlob { blob: blob.clone(), holders: input.holders.clone() }
             }
+            InputRef::Shared(file) => {
+                fetched.insert(position, Fetched::InPlace(file.clone()));
+                continue;
+            }
+        };
+        if file.blob.bytes <= FILE_BYTES_MAX {
+            stored.push((position, file));
+        } else if should_continue() {
             // Large files are read one at a time, to bound memory use.
-            LocatedInput::Stored(file) if should_continue() => {
-                let content = check_file_size(file.blob.bytes)
-                    .and_then(|()| reader.read(file, UNCONVERTED_BYTES_MAX).map_err(unavailable));
-                let decoded = content.and_then(|file| decoder::decode(file, spec));
-                fetched.insert(position, Fetched::Decoded(decoded));
-            }
-            LocatedInput::Stored(_) => {}
-            LocatedInput::Shared(input) => {
-                fetched.insert(position, Fetched::InPlace(input.clone()));
-            }
+            let content = check_file_size(file.blob.bytes)
+                .and_then(|()| reader.read(&file, UNCONVERTED_BYTES_MAX).map_err(unavailable));
+            let decoded = content.and_then(|file| decoder::decode(file, spec));
+            fetched.insert(position, Fetched::Decoded(decoded));
         }
     }
     let decoded = decode_stored(reader, &stored, spec, should_continue).into_iter();
@@ -180,13 +141,13 @@ pub(crate) fn read_and_decode(
 /// file takes as long as decoding it.
 fn decode_stored(
     reader: &mut ReplicaReader,
-    files: &[(usize, &LocatedBlob)],
+    files: &[(usize, LocatedBlob)],
     spec: &DecodeSpec,
     should_continue: impl Fn() -> bool + Send + Sync + 'static,
 ) -> BTreeMap<usize, Decoded> {
     let mut decoded = BTreeMap::new();
     let shared = Arc::new((reader.scrubber.clone(), should_continue));
-    let local = files.iter().map(|&(_, file)| {
+    let local = files.iter().map(|(_, file)| {
         let shared = shared.clone();
         let file = file.clone();
         // `Err(None)` marks a file that was skipped, as opposed to a failed read.
@@ -201,12 +162,12 @@ fn decode_stored(
     let mut positions = Vec::new();
     let mut unread = Vec::new();
     let mut local_errors = Vec::new();
-    for (&(position, file), result) in files.iter().zip(decoder::decode_all(local, spec)) {
+    for ((position, file), result) in files.iter().zip(decoder::decode_all(local, spec)) {
         match result {
-            Ok(result) => drop(decoded.insert(position, result)),
+            Ok(result) => drop(decoded.insert(*position, result)),
             Err(None) => {}
             Err(Some(error)) => {
-                positions.push(position);
+                positions.push(*position);
                 unread.push(file.clone());
                 local_errors.push(error);
             }
@@ -222,7 +183,7 @@ fn decode_stored(
 }
 
 /// Checks that a file of this size may be read into memory.
-pub(crate) fn check_file_size(bytes: u64) -> Result<(), Outcome> {
+pub(crate) fn check_file_size(bytes: u64) -> Result<(), InputFailure> {
     if bytes > UNCONVERTED_BYTES_MAX {
         return Err(error_row(ConvertError::TooLarge(bytes)));
     }

@@ -5,12 +5,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use dlc_messages::scheduler::task::Task;
+use dlc_messages::scheduler::leases::InputRef;
+use dlc_messages::scheduler::task::{Task, TaskInput};
 use dlc_predictor::Lookahead;
 use dlc_predictor::decoder::Prepared;
 use dlc_types::Time;
 
-use super::inputs::{InputKey, LocatedInput, Preparation, batch_length};
+use super::inputs::{InputKey, Preparation, batch_length};
 
 /// Maximum number of queued inputs. Further inputs are ignored.
 const PENDING_MAX: usize = 8_192;
@@ -26,13 +27,13 @@ pub(crate) struct Prefetcher {
 
 struct QueuedInput {
     preparation: Preparation,
-    input: LocatedInput,
+    input: TaskInput,
     received: Time,
 }
 
 impl QueuedInput {
     fn is_shared(&self) -> bool {
-        matches!(self.input, LocatedInput::Shared(..))
+        matches!(self.input.content, InputRef::Shared(_))
     }
 }
 
@@ -52,11 +53,10 @@ impl Prefetcher {
     pub(crate) fn enqueue(&mut self, assignment: &mut Task, now: Time) {
         for queued in std::mem::take(&mut assignment.prefetches) {
             let preparation = Preparation { model: queued.model, decoding: queued.decoding };
-            for input in &queued.inputs {
+            for input in queued.inputs {
                 if self.pending.len() >= PENDING_MAX {
                     return;
                 }
-                let input = LocatedInput::new(input, &assignment.holders);
                 self.pending.push_back(QueuedInput {
                     preparation: preparation.clone(),
                     input,
@@ -73,7 +73,7 @@ impl Prefetcher {
 
     /// Drops the queued inputs that the current task reads itself, so that they are not read twice.
     pub(crate) fn cancel(&mut self, is_read: impl Fn(&InputKey) -> bool) {
-        self.pending.retain(|queued| !is_read(&queued.preparation.key(queued.input.id())));
+        self.pending.retain(|queued| !is_read(&queued.preparation.key(&queued.input)));
     }
 
     /// Dequeues the next batch to prefetch. Returns `None` if the queue is empty, or the cache
@@ -83,7 +83,7 @@ impl Prefetcher {
         &mut self,
         now: Time,
         capacity: usize,
-    ) -> Option<(Preparation, Vec<LocatedInput>)> {
+    ) -> Option<(Preparation, Vec<TaskInput>)> {
         if self.decoded.bytes() >= capacity && !self.is_idle() {
             self.drop_stale(now);
         }
@@ -106,12 +106,7 @@ impl Prefetcher {
     }
 
     /// Returns the unprocessed inputs of a batch to the front of the queue.
-    pub(crate) fn requeue(
-        &mut self,
-        preparation: &Preparation,
-        inputs: Vec<LocatedInput>,
-        now: Time,
-    ) {
+    pub(crate) fn requeue(&mut self, preparation: &Preparation, inputs: Vec<TaskInput>, now: Time) {
         for input in inputs.into_iter().rev() {
             self.pending.push_front(QueuedInput {
                 preparation: preparation.clone(),
@@ -130,8 +125,7 @@ impl Prefetcher {
 mod tests {
     use dlc_image::InputSpec;
     use dlc_messages::scheduler::AssignmentId;
-    use dlc_messages::scheduler::leases::InputRef;
-    use dlc_messages::scheduler::task::{Prefetch, TaskInput};
+    use dlc_messages::scheduler::task::Prefetch;
     use dlc_types::job::Decoding;
     use dlc_types::model::ModelKey;
     use dlc_types::{Blob, Digest, JobId, Term};
@@ -168,7 +162,6 @@ mod tests {
                 decoding: Decoding::default(),
                 inputs: inputs.map(input).collect(),
             }],
-            holders: Default::default(),
             isolates_decoder: false,
             unfinished_jobs: Vec::new(),
             canary: None,
@@ -184,8 +177,8 @@ mod tests {
     fn decode(prefetcher: &mut Prefetcher, now: Time, count: usize) {
         let (preparation, inputs) = prefetcher.next_batch(now, CAPACITY).expect("pending");
         for input in inputs {
-            let InputId::Stored(blob) = input.id() else { panic!("not stored") };
-            let key = preparation.key(input.id());
+            let InputId::Stored(blob) = InputId::from(&input) else { panic!("not stored") };
+            let key = preparation.key(&input);
             let file = crate::tests::png(blob.counter as u8);
             let row =
                 InputSpec { channels: 1, height: 1, width: count as u32, ..Default::default() };
@@ -202,7 +195,7 @@ mod tests {
     /// Takes these inputs, and returns the first element of each cache hit.
     fn take(prefetcher: &mut Prefetcher, model: &ModelKey, counters: &[u64]) -> Vec<Option<f32>> {
         let preparation = Preparation { model: model.clone(), decoding: Decoding::default() };
-        let key = |counter: &u64| preparation.key((&input(*counter).content).into());
+        let key = |counter: &u64| preparation.key(&input(*counter));
         let taken = counters.iter().map(|counter| prefetcher.take(&key(counter)));
         taken.map(|entry| Some(entry?.view?.image.bytes[0].into())).collect()
     }
@@ -240,7 +233,7 @@ mod tests {
         decode(&mut prefetcher, second(0), 2);
         let taken = take(&mut prefetcher, &model(1), &[0, last]);
         assert_eq!(taken, [Some(0.0), None]);
-        prefetcher.cancel(|key| key.id == InputId::from(&input(last).content));
+        prefetcher.cancel(|key| key.id == InputId::from(&input(last)));
         assert!(prefetcher.is_idle());
     }
 

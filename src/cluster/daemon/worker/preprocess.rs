@@ -22,15 +22,13 @@ use dlc_model::postprocess::StopSignal;
 use dlc_node::io::NodeEvent;
 use dlc_predictor::decoder::DecodeSpec;
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
-use dlc_types::outcome::Outcome;
-use dlc_types::{Member, NodeId, Time};
+use dlc_types::Time;
+use dlc_types::input_result::InputFailure;
 
 use super::calls::CallPass;
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
 use super::infer::{InferenceTask, LocalPass, Work};
-use super::inputs::{
-    Fetched, InputId, InputKey, LocatedInput, Preparation, batch_length, read_and_decode,
-};
+use super::inputs::{Fetched, InputKey, Preparation, batch_length, read_and_decode};
 use super::label_sets::LabelSets;
 use super::load::{ModelCache, ReadyModel};
 use super::prefetch::Prefetcher;
@@ -65,7 +63,7 @@ struct OpenTask {
     /// the earlier input gets no outcome, and the coordinator assigns it again.
     awaited: BTreeMap<InputKey, u32>,
     /// The task's inputs whose reads have not begun.
-    unread: VecDeque<LocatedInput>,
+    unread: VecDeque<TaskInput>,
     /// When the task's first read began.
     first_read: Option<Time>,
     /// How long the task has waited so far for files from other nodes.
@@ -78,19 +76,14 @@ struct OpenTask {
 impl OpenTask {
     /// Pushes the prefetched `inputs` to the model's queue, and queues the other inputs for
     /// reading.
-    fn add(
-        &mut self,
-        inputs: &[TaskInput],
-        holders: &BTreeMap<NodeId, Member>,
-        prefetcher: &mut Prefetcher,
-    ) {
+    fn add(&mut self, inputs: &[TaskInput], prefetcher: &mut Prefetcher) {
         for input in inputs {
-            let key = self.preparation.key(InputId::from(&input.content));
+            let key = self.preparation.key(input);
             if let Some(prepared) = prefetcher.take(&key) {
                 self.feed.push(input.index, Ok(prepared));
             } else {
                 self.awaited.insert(key, input.index);
-                self.unread.push_back(LocatedInput::new(input, holders));
+                self.unread.push_back(input.clone());
             }
         }
     }
@@ -226,9 +219,9 @@ impl PreprocessThread {
         // The model starts on the first batch while the other inputs are looked up.
         let first_count = task.feed.batch_size().min(assignment.inputs.len());
         let (first, others) = assignment.inputs.split_at(first_count);
-        task.add(first, &assignment.holders, &mut self.prefetcher);
+        task.add(first, &mut self.prefetcher);
         let _ = self.infer.send(inference);
-        task.add(others, &assignment.holders, &mut self.prefetcher);
+        task.add(others, &mut self.prefetcher);
         if !task.awaited.is_empty() {
             self.prefetcher.cancel(|key| task.awaited.contains_key(key));
             self.task = Some(task);
@@ -260,7 +253,7 @@ impl PreprocessThread {
 
     /// Reports all inputs of a task as postponed, so that the coordinator assigns them again.
     fn postpone(&self, assignment: &Task, reason: &str) {
-        let row = |input: &TaskInput| (input.index, Outcome::Postponed(reason.into()));
+        let row = |input: &TaskInput| (input.index, Err(InputFailure::Postponed(reason.into())));
         let rows = assignment.inputs.iter().map(row).collect();
         let result = TaskResult::new(assignment.id, rows, Duration::ZERO);
         let _ = self.results.send(NodeEvent::TaskDone(result));
@@ -280,15 +273,15 @@ impl PreprocessThread {
         }
         let first_read = *task.first_read.get_or_insert(now);
         if now.since(first_read) >= READ_TIME_MAX {
-            // These inputs get no outcome, so the coordinator assigns them again.
+            // These inputs get no result, so the coordinator assigns them again.
             for input in task.unread.drain(..) {
-                task.awaited.remove(&task.preparation.key(input.id()));
+                task.awaited.remove(&task.preparation.key(&input));
             }
         }
         let count = batch_length(task.unread.iter());
         let mut inputs = Vec::from_iter(task.unread.drain(..count));
         // Skip the inputs that a prefetch has delivered since they were queued.
-        inputs.retain(|input| task.awaited.contains_key(&task.preparation.key(input.id())));
+        inputs.retain(|input| task.awaited.contains_key(&task.preparation.key(input)));
         let fetched = read_and_decode(&mut self.reader, &inputs, &task.spec, || true);
         task.waited += self.reader.waited_since(now);
         let spec = task.spec.clone();
@@ -328,18 +321,20 @@ impl PreprocessThread {
     /// directories or buckets.
     fn deliver_decoded(
         &mut self,
-        inputs: &[LocatedInput],
+        inputs: &[TaskInput],
         fetched: BTreeMap<usize, Fetched>,
         preparation: &Preparation,
         spec: &Arc<DecodeSpec>,
     ) -> Vec<ReadRequest> {
         let mut requests = Vec::new();
         for (position, fetched) in fetched {
-            let key = preparation.key(inputs[position].id());
+            let key = preparation.key(&inputs[position]);
             match fetched {
                 Fetched::Decoded(decoded) => self.deliver(FinishedRead { key, decoded }),
-                Fetched::InPlace(input) => {
-                    requests.push(ReadRequest { key, input, spec: spec.clone() })
+                Fetched::InPlace(file) => {
+                    let image = inputs[position].image.clone();
+                    let version = inputs[position].version;
+                    requests.push(ReadRequest { key, file, image, version, spec: spec.clone() })
                 }
             }
         }

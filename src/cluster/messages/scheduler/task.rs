@@ -3,13 +3,13 @@
 
 use dlc_types::calls::CallReport;
 use dlc_types::failure::Failure;
+use dlc_types::input_result::InputResult;
 use dlc_types::job::{Decoding, OutputSpec};
 use dlc_types::metrics::stages::StageTimes;
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
-use dlc_types::outcome::Outcome;
 use dlc_types::source::listing::{ListedPage, Locator};
-use dlc_types::{JobId, LocatedBlob, Member, NodeId};
+use dlc_types::{JobId, LocatedBlob, Member};
 
 use crate::scheduler::AssignmentId;
 use crate::scheduler::leases::InputRef;
@@ -38,8 +38,6 @@ pub struct Task {
     /// The inputs of later tasks to read and decode while this task runs, in addition to the
     /// prefetches of earlier tasks.
     pub prefetches: Vec<Prefetch>,
-    /// The live members that hold a replica of any input in `inputs` or `prefetches`.
-    pub holders: BTreeMap<NodeId, Member>,
     /// Whether the node must decode in subprocesses until its next task, because one of its inputs
     /// may have killed a node.
     pub isolates_decoder: bool,
@@ -59,8 +57,8 @@ pub struct TaskInput {
     pub index: u32,
     /// Where the image is.
     pub content: InputRef,
-    /// The nodes with a replica, if the input is in SDFS. A node prefers its own replica.
-    pub holders: Vec<NodeId>,
+    /// The live members with a replica, if the input is in SDFS. A node prefers its own replica.
+    pub holders: Vec<Member>,
     /// The image itself, if the node has read it together with its shard.
     pub image: Option<EncodedImage>,
     /// For an entry of a list, the [version](dlc_types::parts::Identity::content) that its row will
@@ -94,10 +92,10 @@ pub struct Prefetch {
 pub struct TaskResult {
     /// The id of the task's assignment.
     pub id: AssignmentId,
-    /// The outcomes, each with the index of its input in the job. An input has no outcome if the
+    /// The results, each with the index of its input in the job. An input has no result if the
     /// runner has broken, or if the task took too long or too much memory. Such an input stays
     /// leased for another attempt.
-    pub rows: Vec<(u32, Outcome)>,
+    pub rows: Vec<(u32, InputResult)>,
     /// The inputs with more tiles or boxes than fit into one task, or that await the answer of an
     /// endpoint. The worker continues where it has stopped if they are in its next task of this job.
     pub unfinished: Vec<u32>,
@@ -121,7 +119,7 @@ pub struct TaskResult {
 
 impl TaskResult {
     /// Creates the result of a task without warnings or times.
-    pub fn new(id: AssignmentId, rows: Vec<(u32, Outcome)>, waited: Duration) -> TaskResult {
+    pub fn new(id: AssignmentId, rows: Vec<(u32, InputResult)>, waited: Duration) -> TaskResult {
         TaskResult {
             id,
             rows,
@@ -139,7 +137,7 @@ impl TaskResult {
 
     /// Returns whether the model has computed a row, or some tiles or boxes of an input.
     pub fn has_progress(&self) -> bool {
-        !self.unfinished.is_empty() || self.rows.iter().any(|(_, outcome)| !outcome.is_error())
+        !self.unfinished.is_empty() || self.rows.iter().any(|(_, result)| result.is_ok())
     }
 }
 

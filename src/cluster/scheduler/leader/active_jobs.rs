@@ -65,7 +65,7 @@ impl ActiveJobs {
 
     /// Adds the new jobs of `state`, removes the ended jobs, and updates all others.
     pub(crate) fn catch_up(&mut self, term: Term, state: &Jobs, nodes: &Nodes) {
-        self.0.retain(|id, _| state.job(*id).is_some_and(|job| job.completed.is_none()));
+        self.0.retain(|id, _| state.job(*id).is_some_and(|job| !job.has_ended()));
         for job in state.unfinished() {
             let active = self.0.entry(job.id).or_insert_with(|| ActiveJob::new(job, term));
             active.catch_up(term, job, nodes);

@@ -197,7 +197,7 @@ impl Discovery {
 
     pub(crate) fn plan_listing(&mut self, ctx: &mut Context, source: &SourceHealth) {
         // The next page begins where the last page ends, so that page must be in the log first.
-        let is_wanted = !ctx.job.cancelled && !self.new_splits.has(CursorId::ROOT);
+        let is_wanted = !ctx.job.is_aborted() && !self.new_splits.has(CursorId::ROOT);
         self.lister.plan(ctx, source, self.lost_page, is_wanted);
     }
 
@@ -240,7 +240,9 @@ impl Discovery {
         asked: &ListRequest,
         page: ListedPage,
     ) -> bool {
-        let Some(listing) = job.inputs.listing().filter(|_| !job.cancelled) else { return false };
+        let Some(listing) = job.inputs.listing().filter(|_| !job.is_aborted()) else {
+            return false;
+        };
         if !self.lister.accept(listing, node, asked) {
             return false;
         }

@@ -158,7 +158,7 @@ impl Dispatch<'_> {
             hold: if job.logs_rows() { None } else { Some(hold) },
             upcoming,
             isolates_decoder,
-            is_closing: job.paused || ctx.nodes[node].is_draining(),
+            is_closing: job.is_paused() || ctx.nodes[node].is_draining(),
         };
         let idle = active.speeds().classify_idle(ctx.nodes[node].idle_time(now, job.id));
         let task = AssignedTask::new(now, &assignment, idle);

@@ -27,7 +27,7 @@ impl RunnerWatchdog {
     /// Fails the job if its time is up. `cause` is the result of [`find_cause`].
     pub(crate) fn plan(&mut self, ctx: &mut Context, cause: Option<String>) {
         // A paused job gives its runners no chance to recover.
-        if ctx.job.paused {
+        if ctx.job.is_paused() {
             self.failing_since = None;
             return;
         }

@@ -48,14 +48,14 @@ enum Phase {
     /// The job waits for its table to be opened, or for its writer to catch up.
     AheadOfWriter,
     Paused,
-    Cancelled,
+    Aborted,
 }
 
 impl Phase {
     fn of(job: &Job) -> Phase {
-        if job.cancelled {
-            Phase::Cancelled
-        } else if job.paused {
+        if job.is_aborted() {
+            Phase::Aborted
+        } else if job.is_paused() {
             Phase::Paused
         } else if job.is_ahead_of_writer() {
             Phase::AheadOfWriter
@@ -151,7 +151,7 @@ impl ActiveJob {
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.phase == Phase::Cancelled
+        self.phase == Phase::Aborted
     }
 
     pub(crate) fn discovery(&self) -> &Discovery {
@@ -207,7 +207,7 @@ impl ActiveJob {
     pub(crate) fn catch_up(&mut self, term: Term, job: &Job, nodes: &Nodes) {
         self.phase = Phase::of(job);
         self.needs_model = job.needs_model();
-        if job.cancelled {
+        if job.is_aborted() {
             return self.cancel();
         }
         self.share.set_weight(job.spec.weight);

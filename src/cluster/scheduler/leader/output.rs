@@ -170,7 +170,7 @@ impl Output {
         let Some(writing) = &job.writing else { return false };
         // Wait until a cancelled job has released the table lease, so that the next run need not
         // wait for it.
-        if job.cancelled {
+        if job.is_aborted() {
             return true;
         }
         // The next writer would delete the staged parts.

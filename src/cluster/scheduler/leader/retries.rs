@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dlc_messages::scheduler::leases::{Input, InputRef};
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputFailure;
 use dlc_types::{InputSet, NodeId, Time};
 
 use super::blame::{Attempt, Blame, NODES_MAX, RETRY_INTERVAL};
@@ -80,14 +80,14 @@ impl Retries {
         }
     }
 
-    /// Records that `input` has failed with this `outcome`. Returns whether the input gets an
+    /// Records that `input` has failed with this `failure`. Returns whether the input gets an
     /// error row, instead of another attempt.
     pub(crate) fn handle_failure(
         &mut self,
         attempt: &Attempt,
         source: &SourceHealth,
         input: &Arc<Input>,
-        outcome: &Outcome,
+        failure: &InputFailure,
     ) -> bool {
         let index = input.head.index;
         let retry = self.inputs.entry(index).or_insert_with(|| Retry {
@@ -96,10 +96,10 @@ impl Retries {
             error_on: None,
             out_of_reach: BTreeSet::new(),
         });
-        match outcome {
+        match failure {
             // A retry would not help, as with a URL that its server refuses.
-            Outcome::Unreadable(_) => true,
-            Outcome::Error(_) | Outcome::Undecodable(_) => {
+            InputFailure::Unreadable(_) => true,
+            InputFailure::Error(_) | InputFailure::Undecodable(_) => {
                 // The bytes were read, so the source is not at fault.
                 self.blame.handle_read(attempt.node, index);
                 // Any node would repeat an error that the listing has found.
@@ -110,14 +110,14 @@ impl Retries {
                 // node's fault, for example if it was short of memory.
                 retry.error_on.replace(attempt.node.clone()).is_some()
             }
-            Outcome::Unavailable(_) if input.content.url().is_some() => {
+            InputFailure::Unavailable(_) if input.content.url().is_some() => {
                 self.blame.forget(index);
                 retry.out_of_reach.insert(attempt.node.clone());
                 retry.is_out_of_all_reach(attempt, source)
             }
-            Outcome::Unavailable(_) => self.blame.handle_failure(attempt, index),
+            InputFailure::Unavailable(_) => self.blame.handle_failure(attempt, index),
             // The node was not ready or is still reading, which is no evidence against the input.
-            Outcome::Postponed(_) | Outcome::Retired | Outcome::Row(_) => {
+            InputFailure::Postponed(_) => {
                 self.blame.handle_postponed(index);
                 false
             }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_messages::scheduler::TaskReport;
+use dlc_types::input_result::InputFailure;
 use dlc_types::metrics::stages::{Stage, StageTimes};
-use dlc_types::outcome::Outcome;
 use dlc_types::{NodeId, Time};
 
 use super::task::AssignedTask;
@@ -60,8 +60,8 @@ impl Speeds {
     ) {
         // Failed inputs count as queries, except for URLs and unreadable files. Those may fail at
         // once, and would make the model look fast.
-        let failures = report.failures.iter().filter(|(input, outcome)| {
-            input.content.url().is_none() && !matches!(outcome, Outcome::Unreadable(_))
+        let failures = report.failures.iter().filter(|(input, failure)| {
+            input.content.url().is_none() && !matches!(failure, InputFailure::Unreadable(_))
         });
         let queries =
             (report.computed.count() + failures.count() + usize::from(task.has_canary())) as u32;

@@ -33,7 +33,7 @@ impl Scheduler {
             precision: job.spec.model.precision,
             status: job.status(self.has_started(job.id)),
             submitted: job.submitted,
-            ended: job.completed,
+            ended: job.ended_at(),
             batch: job.spec.batch_size.unwrap_or_else(|| automatic_batch(job, &self.nodes)),
             weight: job.spec.weight,
             dataset: job.spec.dataset.clone(),
@@ -45,9 +45,9 @@ impl Scheduler {
             is_listing: job.is_listing(),
             listers: listers.into_iter().flatten().cloned().collect(),
             skipped: job.skipped().total(),
-            problem: job.failure.clone().or_else(explain_wait),
+            problem: job.failure().map(String::from).or_else(explain_wait),
             accuracy: (job.accuracy.labelled > 0).then(|| job.accuracy.clone()),
-            warnings: job.warnings.clone(),
+            warnings: job.statistics.warnings().clone(),
             parts: job.spec.parts().cloned().zip(job.parts_progress()),
         }
     }

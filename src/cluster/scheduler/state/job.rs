@@ -7,30 +7,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dlc_messages::client::{JobStats, JobStatus};
-use dlc_messages::metrics::task_times::TaskTimes;
 use dlc_messages::model::Model;
 use dlc_messages::results::LoggedPart;
-use dlc_messages::scheduler::{Canary, FinishedTask};
-use dlc_types::calls::Usage;
-use dlc_types::encoding::stored::since;
+use dlc_messages::scheduler::Canary;
 use dlc_types::job::JobSpec;
 use dlc_types::metrics::accuracy::Accuracy;
-use dlc_types::metrics::stages::JobStages;
 use dlc_types::model::FileRef;
-use dlc_types::model::precision::ArithmeticChoices;
 use dlc_types::outcome::Outcome;
 use dlc_types::parts::{PartFormat, TableFormat};
 use dlc_types::source::omissions::{Omissions, Skipped, Tally};
 use dlc_types::source::selection::Format;
-use dlc_types::{BlobId, InputSet, JobId, NodeId, SlidingWindowRate, WallTime};
+use dlc_types::{BlobId, InputSet, JobId, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, HeldRows, Inputs, WEIGHT_MAX, Writing};
-use crate::state::latency::LatencyHistogram;
+use super::{BATCH_MAX, HeldRows, Inputs, Statistics, WEIGHT_MAX, Writing};
 use crate::state::prefixes::Prefixes;
-
-/// A node counts as allocated to a job for this long after it was given or has finished a task.
-pub(crate) const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
+use crate::state::status::{Abort, Status};
 
 /// The replicated state of one inference job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -43,18 +35,10 @@ pub struct Job {
     pub model: Model,
     /// When the job was submitted, by the wall clock of the leader at that time.
     pub submitted: WallTime,
-    /// When the result file was committed.
-    pub completed: Option<WallTime>,
+    /// Whether the job is running, paused, stopping or has ended.
+    pub(super) status: Status,
     /// How the sealed rows compare with the ground truth.
     pub(crate) accuracy: Accuracy,
-    /// The inputs so far whose rows have caused a warning, counted by cause.
-    pub(crate) warnings: Tally,
-    /// Whether a user has paused the job. Rows of running tasks still count.
-    pub(crate) paused: bool,
-    /// Whether the job was cancelled or has failed. It then accepts no further rows.
-    pub cancelled: bool,
-    /// Why the job has failed.
-    pub failure: Option<String>,
     /// The inputs. Their list is freed when the job ends.
     pub inputs: Inputs,
     /// Number of inputs. It grows while they are listed.
@@ -76,9 +60,6 @@ pub struct Job {
     pub(crate) rows: BTreeMap<u32, Outcome>,
     /// The dictionary of common prefixes with which the job's rows are compressed in the Raft log.
     pub(crate) prefixes: Prefixes,
-    /// The nodes that have finished a task recently, each with the cluster's uptime at the end of
-    /// its last task.
-    allocated: BTreeMap<NodeId, Duration>,
     /// Number of inputs that have a row, error rows included.
     pub row_count: u64,
     /// Number of error rows.
@@ -93,33 +74,49 @@ pub struct Job {
     /// The cluster's uptime when the job last listed inputs, got a row or stored a file, or when a
     /// user last resumed the job.
     pub(crate) progress_uptime: Duration,
-    latency: LatencyHistogram,
-    /// The durations of the tasks that have added rows.
-    pub task_times: TaskTimes,
-    /// The time that the job's tasks have spent in each pipeline stage.
-    pub stages: JobStages,
-    /// The largest number of rows that a single task has added.
-    pub(crate) largest_task: u32,
-    throughput: SlidingWindowRate,
     /// The paths that the upload of the job's dataset has skipped. Unlike `inputs`, this field is
     /// kept after the job ends.
-    skipped_by_upload: Skipped,
+    pub(super) skipped_by_upload: Skipped,
     /// The rows that each worker holds. No entry is empty.
     pub held: BTreeMap<NodeId, HeldRows>,
-    /// The cluster's uptime when this job or another job last began or resumed. The window of
-    /// [`Job::recent_rate`] begins no earlier.
-    rate_window_start: Duration,
-    /// The arithmetic of each node.
-    pub choices: ArithmeticChoices,
     /// Where the rows went, once they are [freed](dlc_messages::scheduler::JobCommand::FreeRows).
-    #[serde(deserialize_with = "since::<5, _, _>")]
     pub rows_moved_to: Option<String>,
-    /// What the job's calls to an endpoint have used so far.
-    #[serde(deserialize_with = "since::<5, _, _>")]
-    pub usage: Usage,
+    /// What the job's tasks have measured.
+    pub statistics: Statistics,
 }
 
 impl Job {
+    /// Returns whether a user has paused the job.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.status == Status::Paused
+    }
+
+    /// Returns whether the job was cancelled or has failed. It then accepts no further rows.
+    pub fn is_aborted(&self) -> bool {
+        self.status.abort().is_some()
+    }
+
+    /// Returns why the job has failed.
+    pub fn failure(&self) -> Option<&str> {
+        match self.status.abort()? {
+            Abort::Failed(reason) => Some(reason),
+            Abort::Cancelled => None,
+        }
+    }
+
+    /// Returns when the job's result file was committed.
+    pub fn ended_at(&self) -> Option<WallTime> {
+        match self.status {
+            Status::Ended { at, .. } => Some(at),
+            Status::Running | Status::Paused | Status::Stopping(_) => None,
+        }
+    }
+
+    /// Returns whether the job has ended, whether or not it was aborted.
+    pub fn has_ended(&self) -> bool {
+        self.ended_at().is_some()
+    }
+
     /// Returns whether the input with this index exists and has a row.
     pub fn has_row(&self, input: u32) -> bool {
         self.done.contains(&input)
@@ -137,7 +134,8 @@ impl Job {
 
     /// Returns whether the job's source is still being listed, so that more inputs may be added.
     pub fn is_listing(&self) -> bool {
-        !self.cancelled && self.inputs.listing().is_some_and(|listing| !listing.cursors.is_empty())
+        !self.is_aborted()
+            && self.inputs.listing().is_some_and(|listing| !listing.cursors.is_empty())
     }
 
     /// Returns whether the nodes should load the job's model. A job with a table waits until it has
@@ -151,9 +149,9 @@ impl Job {
     }
 
     /// Returns whether the job accepts no more rows, because every input has a row or the job was
-    /// cancelled. If the log drops rows, the job computes again.
+    /// aborted. If the log drops rows, the job computes again.
     pub fn is_done_computing(&self) -> bool {
-        self.cancelled || self.row_count == self.total && !self.is_listing()
+        self.is_aborted() || self.row_count == self.total && !self.is_listing()
     }
 
     /// Returns whether the job accepts no more rows, has stored all its rows, and has closed any
@@ -197,25 +195,18 @@ impl Job {
         self.spec.output.own_label_set().unwrap_or(&self.model.manifest)
     }
 
-    /// Returns the job's status.
+    /// Returns the status that users see.
     ///
     /// `started` says whether the leader has assigned a task of the job, which the log does not
     /// show before the first row.
     pub fn status(&self, started: bool) -> JobStatus {
-        // The order matters: a failed job is also `cancelled`, and both kinds get `completed` when
-        // they end.
-        if self.failure.is_some() {
-            JobStatus::Failed
-        } else if self.cancelled {
-            JobStatus::Cancelled
-        } else if self.completed.is_some() {
-            JobStatus::Completed
-        } else if self.paused {
-            JobStatus::Paused
-        } else if started || self.row_count > 0 {
-            JobStatus::InProgress
-        } else {
-            JobStatus::Queued
+        match (self.status.abort(), &self.status) {
+            (Some(Abort::Failed(_)), _) => JobStatus::Failed,
+            (Some(Abort::Cancelled), _) => JobStatus::Cancelled,
+            (None, Status::Ended { .. }) => JobStatus::Completed,
+            (None, Status::Paused) => JobStatus::Paused,
+            (None, _) if started || self.row_count > 0 => JobStatus::InProgress,
+            (None, _) => JobStatus::Queued,
         }
     }
 
@@ -262,8 +253,8 @@ impl Job {
     /// `assigned_nodes` in the result also has the nodes that finished a task in that time. It is
     /// empty once the job accepts no more rows.
     pub(crate) fn stats(&self, uptime: Duration, mut assigned: BTreeSet<NodeId>) -> JobStats {
-        let recent = self.allocated.iter().filter(|(_, at)| uptime < **at + ASSIGNED_WINDOW);
-        assigned.extend(recent.map(|(node, _)| node.clone()));
+        assigned.extend(self.statistics.recent_nodes(uptime).cloned());
+        let latency = self.statistics.latency();
         let millis = |time: Duration| time.as_millis() as u64;
         let run_time = millis(self.run_time(uptime)).max(1);
         JobStats {
@@ -273,11 +264,11 @@ impl Job {
             estimated_total: self.estimate_total(),
             served: self.row_count,
             errors: self.errors,
-            mean: self.latency.mean(),
-            std: self.latency.std(),
-            p25: self.latency.percentile(25),
-            p75: self.latency.percentile(75),
-            p99: self.latency.percentile(99),
+            mean: latency.mean(),
+            std: latency.std(),
+            p25: latency.percentile(25),
+            p75: latency.percentile(75),
+            p99: latency.percentile(99),
             rate_10s: self.recent_rate(uptime),
             rate_total: self.row_count as f64 * 1_000.0 / run_time as f64,
             seconds: run_time as f64 / 1_000.0,
@@ -297,19 +288,7 @@ impl Job {
     /// Returns the queries per second in the 10 s before `uptime`, or since a job last began or
     /// resumed if that is later.
     pub fn recent_rate(&self, uptime: Duration) -> f64 {
-        let mut start = self.rate_window_start.as_millis() as u64;
-        // The bucket that contains the start may also have rows from the time when this job ran
-        // alone, and much faster. A job that has ended keeps that bucket, or a very short job would
-        // show a rate of zero.
-        if !self.is_done_computing() {
-            start = start.next_multiple_of(SlidingWindowRate::BUCKET_MS);
-        }
-        self.throughput.rate(start, uptime.as_millis() as u64)
-    }
-
-    /// Returns whether a task of the job has added rows.
-    pub(super) fn has_begun(&self) -> bool {
-        self.largest_task > 0
+        self.statistics.recent_rate(uptime, self.is_done_computing())
     }
 }
 
@@ -331,12 +310,8 @@ impl Job {
             spec,
             model,
             submitted: at,
-            completed: None,
+            status: Status::Running,
             accuracy: Accuracy::default(),
-            warnings: Tally::default(),
-            paused: false,
-            cancelled: false,
-            failure: None,
             skipped_by_upload: inputs.stored().map(|list| list.skipped.clone()).unwrap_or_default(),
             total: inputs.stored().map_or(0, |list| list.files.len() as u64),
             inputs,
@@ -344,59 +319,28 @@ impl Job {
             sealed: InputSet::default(),
             parts: BTreeMap::new(),
             held: BTreeMap::new(),
-            rate_window_start: uptime,
             drop_count: 0,
             canaries: VecDeque::new(),
             rows: BTreeMap::new(),
             prefixes: Prefixes::default(),
-            allocated: BTreeMap::new(),
             row_count: 0,
             errors: 0,
             error_causes: Tally::default(),
             progress_uptime: uptime,
             submitted_uptime: uptime,
             last_row_uptime: uptime,
-            latency: LatencyHistogram::default(),
-            task_times: TaskTimes::default(),
-            stages: JobStages::default(),
-            choices: ArithmeticChoices::default(),
             rows_moved_to: None,
-            usage: Usage::default(),
-            largest_task: 0,
-            throughput: SlidingWindowRate::default(),
+            statistics: Statistics::new(uptime),
         }
-    }
-
-    /// Counts a `task` that has added this many `rows`.
-    pub(super) fn record_statistics(&mut self, task: &FinishedTask, rows: u64, uptime: Duration) {
-        self.last_row_uptime = uptime;
-        self.progress_uptime = uptime;
-        self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
-        self.allocated.insert(task.node.clone(), uptime);
-        self.warnings.merge(&task.warnings);
-        self.latency.add(task.elapsed, rows);
-        self.task_times.add(Duration::from_nanos(task.elapsed));
-        self.stages.add(&task.node, rows, &task.stages);
-        if let Some(choice) = &task.choice {
-            self.choices.record(&task.node, choice);
-        }
-        self.largest_task = self.largest_task.max(rows as u32);
-        self.throughput.add(uptime.as_millis() as u64, rows);
-    }
-
-    /// Makes [`Job::recent_rate`] leave out the time before the uptime `start`.
-    pub(super) fn restart_rate_window(&mut self, start: Duration) {
-        self.rate_window_start = self.rate_window_start.max(start);
     }
 
     pub(super) fn fail(&mut self, reason: String) -> bool {
         // The leader has decided this from an older state. The first cause stays, and a job that
         // has finished meanwhile keeps its result.
-        if self.cancelled || self.may_end() {
+        if self.is_aborted() || self.may_end() {
             return false;
         }
-        self.cancelled = true;
-        self.failure = Some(reason);
+        self.status.stop(Abort::Failed(reason));
         true
     }
 
@@ -404,7 +348,7 @@ impl Job {
         if !self.may_end() {
             return false;
         }
-        self.completed = Some(at);
+        self.status.end(at);
         self.error_causes = self.omissions().errors;
         // Free what only a running job needs, because an ended job stays in every Raft snapshot.
         self.parts.clear();
@@ -413,7 +357,7 @@ impl Job {
         self.done = InputSet::default();
         self.sealed = InputSet::default();
         self.prefixes = Prefixes::default();
-        self.allocated.clear();
+        self.statistics.forget_nodes();
         true
     }
 }

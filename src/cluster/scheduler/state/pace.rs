@@ -21,12 +21,12 @@ impl Jobs {
     /// Returns the job whose rate limits `job` now, or did so for most of its run if it has ended.
     /// `uptime` is the value of [`Jobs::uptime`] at this moment.
     pub fn held_back_by(&self, job: &Job, uptime: Duration) -> Option<JobId> {
-        let own_cost = job.weighted_cost(job.stages.total.total())?;
+        let own_cost = job.weighted_cost(job.statistics.stages().total.total())?;
         let mut costliest = None;
         let mut cost_min = TIME_RATIO_MIN * own_cost;
         for other in self.jobs().filter(|other| job.keeps_pace_with(other, uptime)) {
             // A job that waits for its source leaves the nodes to others, so only computing counts.
-            let cost = other.weighted_cost(other.stages.total.busy());
+            let cost = other.weighted_cost(other.statistics.stages().total.busy());
             if let Some(cost) = cost.filter(|cost| *cost >= cost_min) {
                 costliest = Some(other.id);
                 cost_min = cost;
@@ -60,7 +60,7 @@ impl Job {
                 && self.has_left_nodes_mostly_to_others();
         }
         let is_computing = |job: &Job| {
-            !job.paused
+            !job.is_paused()
                 && !job.is_done_computing()
                 && uptime < job.last_row_uptime + ASSIGNED_WINDOW
         };
@@ -79,7 +79,8 @@ impl Job {
     /// The periods of two jobs also overlap if one was paused, and the other had the nodes alone.
     fn has_left_nodes_mostly_to_others(&self) -> bool {
         let Range { start, end } = self.period();
-        2 * self.stages.total.total() < (end - start) * self.stages.nodes.len() as u32
+        2 * self.statistics.stages().total.total()
+            < (end - start) * self.statistics.stages().nodes.len() as u32
     }
 
     /// Returns the cluster's uptimes from the job's submission to its newest row.

@@ -24,16 +24,17 @@ impl Job {
     pub(super) fn record_rows(&mut self, task: &FinishedTask, uptime: Duration) -> u64 {
         // Tasks still finish after a cancellation. Their rows would change a result that is already
         // being sealed.
-        if self.cancelled || self.completed.is_some() {
+        if self.is_aborted() || self.has_ended() {
             return 0;
         }
         let added = self.log_rows(&task.rows) + self.hold_rows(task, uptime);
         self.row_count += added;
-        self.usage.add(task.usage.unwrap_or_default());
+        self.statistics.record_task(task, added, uptime);
         task.canaries.iter().for_each(|canary| self.canaries.push_front(canary.clone()));
         self.canaries.truncate(CANARIES_MAX);
         if added > 0 {
-            self.record_statistics(task, added, uptime);
+            self.last_row_uptime = uptime;
+            self.progress_uptime = uptime;
         }
         added
     }
@@ -90,7 +91,7 @@ impl Job {
             new_rows += self.done.gaps(inputs).map(|gap| gap.len() as u64).sum::<u64>();
         }
         // The table of a cancelled job may be closed as soon as the job's known rows are in it.
-        if self.cancelled && new_rows > 0 {
+        if self.is_aborted() && new_rows > 0 {
             return false;
         }
 

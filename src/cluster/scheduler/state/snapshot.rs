@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dlc_types::encoding::stored::converted;
 use dlc_types::{JobId, ModelName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::job_v4::JobV4;
 use super::{Inputs, Job, Jobs, ModelVersion, StoredInputs};
 
 #[derive(Serialize, Deserialize)]
@@ -25,6 +27,7 @@ struct JobsSnapshot<'a> {
 
 #[derive(Serialize, Deserialize)]
 struct JobSnapshot<'a> {
+    #[serde(deserialize_with = "converted::<5, JobV4, _, _>")]
     job: Cow<'a, Job>,
     /// Index of the job's input list in `JobsSnapshot::lists`, if it is an unfinished job over SDFS
     /// files.
@@ -39,7 +42,7 @@ impl Serialize for Jobs {
             // Jobs that share a list also share the pins that keep its files in SDFS, so the
             // sharing must survive a snapshot.
             let mut list_index = None;
-            if job.completed.is_none()
+            if !job.has_ended()
                 && let Some(list) = job.inputs.stored()
             {
                 let position = lists.iter().position(|known| Arc::ptr_eq(known, list));
@@ -87,7 +90,7 @@ impl<'de> Deserialize<'de> for Jobs {
                 };
                 job.inputs = Inputs::Stored(Arc::clone(list));
             }
-            if job.completed.is_none() {
+            if !job.has_ended() {
                 jobs.unfinished.insert(job.id);
             }
             jobs.jobs.insert(job.id, job);

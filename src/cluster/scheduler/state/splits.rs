@@ -11,6 +11,7 @@ use dlc_types::{BlobId, InputSet};
 
 use super::inputs::Inputs;
 use super::job::Job;
+use super::status::Abort;
 
 impl Job {
     /// Returns the indexes of the split that contains `input`. Its row must not be in the table
@@ -50,7 +51,7 @@ impl Job {
     /// Gives the inputs of `split` the next indexes. Returns `false` if the job refuses the split.
     pub(super) fn add_split(&mut self, split: &LoggedSplit) -> bool {
         let Inputs::Listed(listing) = &mut self.inputs else { return false };
-        if self.cancelled || !listing.is_continued_by(split) {
+        if self.status.abort().is_some() || !listing.is_continued_by(split) {
             return false;
         }
         let room = listing.source.selection.room_after(self.total);
@@ -76,8 +77,7 @@ impl Job {
         // A repeated run with nothing to compute is a success, unlike a dataset without images.
         let unchanged = self.writing.as_ref().map_or(0, |writing| writing.unchanged);
         if listing.cursors.is_empty() && total + unchanged == 0 {
-            self.cancelled = true;
-            self.failure = Some(listing.describe_absence());
+            self.status.stop(Abort::Failed(listing.describe_absence()));
         }
         true
     }

@@ -14,6 +14,7 @@ use dlc_types::{BlobId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::listing::Listing;
+use super::status::Abort;
 use super::{Inputs, Job};
 
 /// Backpressure limit: a job gets no tasks while this many bytes wait to be copied from SDFS to its
@@ -122,7 +123,7 @@ impl Job {
         uptime: Duration,
     ) -> bool {
         // Closing deletes the remaining parts, whose rows only a cancelled job may lose.
-        let may_close = self.cancelled || self.has_written_all_rows();
+        let may_close = self.is_aborted() || self.has_written_all_rows();
         let Some(writing) = &mut self.writing else { return false };
         // An event may be committed after its writer was replaced, or be proposed twice.
         if writing.generation != generation || writing.is_closed {
@@ -170,9 +171,8 @@ impl Job {
                 self.drop_unwritten_rows();
                 // The job fails if its dataset is empty, even though the table may still have the
                 // results of earlier runs.
-                if !self.cancelled {
-                    self.failure = table.as_ref().and_then(PartsSummary::failure);
-                    self.cancelled = self.failure.is_some();
+                if let Some(reason) = table.as_ref().and_then(PartsSummary::failure) {
+                    self.status.stop(Abort::Failed(reason));
                 }
             }
             WriterEvent::Opened(_) | WriterEvent::Closed(_) => return false,

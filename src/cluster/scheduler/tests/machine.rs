@@ -11,6 +11,7 @@ use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartTarget};
 use dlc_messages::scheduler::listing::ListRequest;
 use dlc_messages::scheduler::task::{Listed, Task, TaskResult};
 use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::metrics::stages::Stage;
 use dlc_types::outcome::Outcome;
 use dlc_types::parts::{
@@ -19,7 +20,7 @@ use dlc_types::parts::{
 };
 use dlc_types::row::Row;
 use dlc_types::source::listing::Access;
-use dlc_types::{Digest, Incarnation, InputSet, JobId, NodeId, Rng, Time, UploadedFile};
+use dlc_types::{Digest, Incarnation, InputSet, JobId, NodeId, Rng, Time, UploadedFile, View};
 use test_fixtures::{model, row};
 
 use super::dataset::Dataset;
@@ -65,12 +66,12 @@ impl Default for Settings {
     }
 }
 
-/// Inputs that get `outcome` instead of a row, in `percent` of the attempts.
+/// Inputs that get `failure` instead of a row, in `percent` of the attempts.
 #[derive(Clone)]
 pub(super) struct Fault {
     pub(super) job: JobId,
     pub(super) inputs: InputSet,
-    pub(super) outcome: Outcome,
+    pub(super) failure: InputFailure,
     pub(super) percent: u64,
 }
 
@@ -241,7 +242,7 @@ impl Machine {
                 self.worker.handle_read_order(now, leader, order)
             }
             SchedulerMessage::Assign(assignment) => {
-                let task = self.worker.accept(now, leader, *assignment)?;
+                let task = self.worker.accept(now, leader, *assignment, &View::default())?;
                 assert!(self.task.is_none(), "P8: {} gets a second task at {now}", self.name);
                 self.task = Some((task.clone(), now));
                 return Some(Action::Began { task: task.into(), idle_since: self.last_task_end });
@@ -289,14 +290,14 @@ impl Machine {
         self.worker.handle_result(now, result);
     }
 
-    fn compute(&mut self, job: JobId, input: u32) -> Outcome {
+    fn compute(&mut self, job: JobId, input: u32) -> InputResult {
         for fault in &self.settings.faults {
             if fault.job == job && fault.inputs.contains(&input) && self.rng.chance(fault.percent) {
-                return fault.outcome.clone();
+                return Err(fault.failure.clone());
             }
         }
         let labelled = || row(format!("{} says {}", self.name, label(job, input)));
-        self.settings.row.clone().unwrap_or_else(labelled)
+        self.settings.row.clone().unwrap_or_else(labelled).into()
     }
 
     fn task_end(&self) -> Option<Time> {

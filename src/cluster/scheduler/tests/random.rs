@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_messages::scheduler::JobControl;
+use dlc_types::input_result::InputFailure;
 use dlc_types::job::JobSpec;
-use dlc_types::outcome::Outcome;
 use dlc_types::{JobId, NodeId, Rng, Time};
 use test_fixtures::{inputs, node};
 
@@ -82,8 +82,8 @@ impl Scenario {
             settings.job_factors.insert(job, plan.micros_per_query);
             let bad_here = plan.bad_on_first.iter().filter(|_| node == 0);
             let inputs = plan.bad.iter().chain(bad_here).copied().collect();
-            let outcome = Outcome::Error("not an image".into());
-            settings.faults.push(Fault { job, inputs, outcome, percent: 100 });
+            let failure = InputFailure::Error("not an image".into());
+            settings.faults.push(Fault { job, inputs, failure, percent: 100 });
         }
         settings
     }
@@ -180,7 +180,7 @@ fn check_rows(cluster: &Cluster, job: JobId, plan: &JobPlan) {
     let stats = cluster.stats(job);
     let rows = Vec::from_iter(cluster.stored.get(&job).into_iter().flat_map(BTreeMap::values));
     assert_eq!(stats.total, u64::from(plan.inputs));
-    assert!(stats.count == stats.total || cluster.job(job).cancelled);
+    assert!(stats.count == stats.total || cluster.job(job).is_aborted());
     assert_eq!(rows.len() as u64, stats.count);
     for row in rows {
         let is_bad = plan.bad.contains(&row.index);

@@ -16,8 +16,8 @@ use std::time::Duration;
 use dlc_messages::scheduler::JobControl;
 use dlc_messages::scheduler::held::PartFailure;
 use dlc_types::failure::LoadFailure;
+use dlc_types::input_result::InputFailure;
 use dlc_types::job::{JobSpec, OutputSpec};
-use dlc_types::outcome::Outcome;
 use dlc_types::parts::{Landmark, WriterActivity};
 use dlc_types::source::listing::Access;
 use dlc_types::text::list;
@@ -411,13 +411,15 @@ impl Runner {
     fn fail(&mut self, names: &[String], options: &BTreeMap<String, String>) -> Result<()> {
         let mut inputs = InputSet::from(0..INPUTS_MAX);
         let mut step = 1;
-        let outcome = Outcome::Error("crashes".into());
-        let mut fault = Fault { job: JOB, inputs: InputSet::default(), outcome, percent: 100 };
+        let failure = InputFailure::Error("crashes".into());
+        let mut fault = Fault { job: JOB, inputs: InputSet::default(), failure, percent: 100 };
         for (key, value) in options {
             match (key.as_str(), value.as_str()) {
                 ("as", "error") => {}
-                ("as", "undecodable") => fault.outcome = Outcome::Undecodable("is empty".into()),
-                ("as", "unavailable") => fault.outcome = Outcome::Unavailable("denied".into()),
+                ("as", "undecodable") => {
+                    fault.failure = InputFailure::Undecodable("is empty".into())
+                }
+                ("as", "unavailable") => fault.failure = InputFailure::Unavailable("denied".into()),
                 ("inputs", "finished") => {
                     let job = self.cluster.job(JOB);
                     inputs = (0..INPUTS_MAX).filter(|input| job.has_row(*input)).collect();

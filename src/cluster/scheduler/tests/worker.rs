@@ -6,9 +6,10 @@ use dlc_messages::scheduler::held::{HoldOrder, PartFailure, PartOrder, RowHead};
 use dlc_messages::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion};
 use dlc_messages::scheduler::task::TaskResult;
 use dlc_messages::scheduler::{Assignment, AssignmentId};
+use dlc_types::input_result::{InputFailure, InputResult, limit_size};
 use dlc_types::job::OutputSpec;
-use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_types::{InputSet, JobId, Term, Time, WallTime};
+use dlc_types::outcome::{RESULT_BYTES_MAX, TEXT_MAX};
+use dlc_types::{InputSet, JobId, Term, Time, View, WallTime};
 use test_fixtures::{blob, inputs, model, node, row, upload};
 
 use super::machine::part_order;
@@ -62,13 +63,15 @@ fn ready_worker() -> Worker {
     worker
 }
 
-/// Returns a worker that holds `outcome` for the input [`INPUT`].
-fn worker_holding(outcome: Outcome) -> Worker {
+/// Returns a worker that holds `result` for the input [`INPUT`].
+fn worker_holding(result: InputResult) -> Worker {
     let mut worker = ready_worker();
     let hold = Some(HoldOrder { submitted: WallTime(0), drop_count: 0 });
     let assignment = Assignment { hold, ..assignment(1, 0) };
-    let task = worker.accept(Time(0), &node("leader"), assignment).expect("the worker is idle");
-    worker.handle_result(Time(0), TaskResult::new(task.id, vec![(INPUT, outcome)], Duration::ZERO));
+    let task = worker
+        .accept(Time(0), &node("leader"), assignment, &View::default())
+        .expect("the worker is idle");
+    worker.handle_result(Time(0), TaskResult::new(task.id, vec![(INPUT, result)], Duration::ZERO));
     worker
 }
 
@@ -106,7 +109,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     let leader = node("leader");
     worker.handle_leader(Term(5), Some(leader.clone()));
     let accepts = |worker: &mut Worker, term, token| {
-        worker.accept(now, &leader, assignment(term, token)).is_some()
+        worker.accept(now, &leader, assignment(term, token), &View::default()).is_some()
     };
     assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
     let key = model("lenet").key();
@@ -117,7 +120,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     assert!(accepts(&mut worker, 5, 0));
     assert!(!accepts(&mut worker, 5, 0), "busy");
     let id = assignment(5, 0).id;
-    let rows = vec![(INPUT, prediction("4"))];
+    let rows = vec![(INPUT, prediction("4").into())];
     let waited = Duration::ZERO;
     worker.handle_result(Time(0), TaskResult::new(id, rows, waited));
     assert!(!accepts(&mut worker, 5, 0), "finished");
@@ -135,13 +138,13 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
 
 #[test]
 fn a_failure_after_a_restart_does_not_stand_in_for_the_lost_result() {
-    let mut worker = worker_holding(Outcome::Error("the mount is gone".into()));
+    let mut worker = worker_holding(Err(InputFailure::Error("the mount is gone".into())));
     assert_eq!(failure(&mut worker, &order(1), 0), Some(PartFailure::RowsLost(order(1).inputs)));
 }
 
 #[test]
 fn a_destination_that_hangs_fails_its_order_and_gets_no_second_thread() {
-    let mut worker = worker_holding(prediction("4"));
+    let mut worker = worker_holding(prediction("4").into());
     assert_eq!(failure(&mut worker, &order(1), 0), None);
     assert_eq!(failure(&mut worker, &order(1), 44), None);
     for order in [order(1), order(2)] {
@@ -151,11 +154,11 @@ fn a_destination_that_hangs_fails_its_order_and_gets_no_second_thread() {
 
 #[test]
 fn nothing_is_cut_without_a_trace() {
-    let mut outcomes = [row(vec![1; RESULT_BYTES_MAX + 1]), Outcome::Error("é".repeat(MIB))];
-    outcomes.iter_mut().for_each(Outcome::limit);
-    let [Err(too_large), Err(too_long)] = [outcomes[0].row(), outcomes[1].row()] else {
-        panic!("{outcomes:?}");
-    };
+    let mut results =
+        [row(vec![1; RESULT_BYTES_MAX + 1]).into(), Err(InputFailure::Error("é".repeat(MIB)))];
+    results.iter_mut().for_each(limit_size);
+    let [Err(too_large), Err(too_long)] = &results else { panic!("{results:?}") };
+    let (too_large, too_long) = (too_large.reason(), too_long.reason());
     assert!(too_large.contains("4194305 bytes"), "{too_large}");
     assert!(too_long.len() <= TEXT_MAX && too_long.ends_with("[...]"), "{too_long}");
 }

@@ -13,30 +13,7 @@ use dlc_messages::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeaseVers
 use dlc_messages::scheduler::task::{EncodedImage, Listed, TaskInput};
 use dlc_types::downloads::{DownloadOrder, DownloadReport, DownloadState};
 use dlc_types::source::listing::Locator;
-use dlc_types::{InputSet, JobId, Time};
-
-/// One input that the leader has leased to this node to compute.
-#[derive(Clone, Debug)]
-pub(super) struct LeasedInput {
-    pub(super) input: Arc<Input>,
-    /// The image, if the node has read it together with its shard.
-    image: Option<EncodedImage>,
-    /// Whether the input is a URL that has failed before a server got the request.
-    pub(super) is_out_of_reach: bool,
-}
-
-impl LeasedInput {
-    pub(super) fn for_task(&self) -> TaskInput {
-        let Input { head, content, holders } = &*self.input;
-        TaskInput {
-            index: head.index,
-            content: content.clone(),
-            holders: holders.clone(),
-            image: self.image.clone(),
-            version: head.identity.and_then(|identity| identity.version_of_entry()),
-        }
-    }
-}
+use dlc_types::{InputSet, JobId, Member, NodeId, Time, View};
 
 /// What the next report must say about a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +28,9 @@ enum Unreported {
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnLease {
     version: Option<LeaseVersion>,
-    inputs: BTreeMap<u32, LeasedInput>,
+    inputs: BTreeMap<u32, Arc<Input>>,
+    /// The images that the node has read together with their shard.
+    images: BTreeMap<u32, EncodedImage>,
     /// The keys of `inputs`. The other sets are subsets of this set.
     owned: InputSet,
     /// The inputs that a task can compute now. A URL is ready once its download has ended.
@@ -62,6 +41,8 @@ pub(super) struct OwnLease {
     prefetched: InputSet,
     /// The images of which the node has computed only some tiles or boxes, or that await an answer.
     unfinished: InputSet,
+    /// The URLs that have failed before a server got the request.
+    out_of_reach: InputSet,
     /// The state of the lease's downloads. `None` until the lease gets its first URL.
     downloads: Option<Box<Downloads>>,
     unreported: Unreported,
@@ -78,6 +59,10 @@ impl OwnLease {
 
     pub(super) fn unfinished(&self) -> &InputSet {
         &self.unfinished
+    }
+
+    pub(super) fn out_of_reach(&self) -> &InputSet {
+        &self.out_of_reach
     }
 
     /// Applies the leader's `update`. If the update leases ranges of shards that this node has
@@ -129,7 +114,7 @@ impl OwnLease {
             // A retry on the same node keeps its image or its download, but the nodes that hold its
             // SDFS replicas may have changed.
             if let Some(known) = self.inputs.get_mut(&index) {
-                known.input = input;
+                *known = input;
                 continue;
             }
             match input.content.url() {
@@ -139,7 +124,8 @@ impl OwnLease {
                 }
                 None => files.push(index),
             }
-            self.inputs.insert(index, LeasedInput { input, image, is_out_of_reach: false });
+            self.inputs.insert(index, input);
+            self.images.extend(image.map(|image| (index, image)));
         }
         let files = InputSet::from_iter(files);
         self.ready.add(&files);
@@ -151,20 +137,29 @@ impl OwnLease {
     /// such input if the leader has left it out, because an earlier run has computed it.
     fn attach_images(&mut self, images: Vec<(Locator, EncodedImage)>) {
         let mut images = BTreeMap::from_iter(images);
-        for leased in self.inputs.values_mut().filter(|leased| leased.image.is_none()) {
-            leased.image =
-                leased.input.content.locator().and_then(|locator| images.remove(locator));
+        for (index, input) in &self.inputs {
+            if !self.images.contains_key(index)
+                && let Some(image) = input.content.locator().and_then(|at| images.remove(at))
+            {
+                self.images.insert(*index, image);
+            }
         }
     }
 
     fn remove(&mut self, inputs: &InputSet) {
         let removed = self.owned.subtract(inputs);
-        for subset in [&mut self.ready, &mut self.tried, &mut self.prefetched, &mut self.unfinished]
-        {
+        for subset in [
+            &mut self.ready,
+            &mut self.tried,
+            &mut self.prefetched,
+            &mut self.unfinished,
+            &mut self.out_of_reach,
+        ] {
             subset.subtract(&removed);
         }
         for index in removed.indexes() {
             self.inputs.remove(&index);
+            self.images.remove(&index);
             if let Some(downloads) = &mut self.downloads {
                 downloads.remove(index);
             }
@@ -173,29 +168,40 @@ impl OwnLease {
 
     /// Returns the size of the images in the lease, in bytes.
     pub(super) fn image_bytes(&self) -> usize {
-        self.inputs.values().flat_map(|leased| &leased.image).map(|image| image.0.len()).sum()
+        self.images.values().map(|image| image.0.len()).sum()
     }
 
     /// Drops cached images from the end of the lease, until `wanted` bytes are freed or no image is
     /// left. Returns the number of bytes freed.
     pub(super) fn drop_images(&mut self, wanted: usize) -> usize {
         let mut freed = 0;
-        for leased in self.inputs.values_mut().rev() {
-            if freed >= wanted {
-                break;
-            }
-            freed += leased.image.take().map_or(0, |image| image.0.len());
+        while freed < wanted
+            && let Some((_, image)) = self.images.pop_last()
+        {
+            freed += image.0.len();
         }
         freed
     }
 
     /// Marks the `assigned` inputs that are ready or unfinished as tried, and returns them in order.
-    pub(super) fn begin_task(&mut self, assigned: &InputSet) -> Vec<LeasedInput> {
+    pub(super) fn begin_task(&mut self, assigned: &InputSet) -> Vec<Arc<Input>> {
         let mut inputs = self.ready.common(assigned);
         inputs.add(&self.unfinished.common(assigned));
         self.tried.add(&inputs);
         self.prefetched.subtract(&inputs);
         inputs.indexes().map(|index| self.inputs[&index].clone()).collect()
+    }
+
+    /// Describes the input with this `index` for the threads that read it.
+    pub(super) fn task_input(&self, index: u32, view: &View) -> TaskInput {
+        let Input { head, content, holders } = &*self.inputs[&index];
+        TaskInput {
+            index,
+            content: content.clone(),
+            holders: live_holders(holders, view),
+            image: self.images.get(&index).cloned(),
+            version: head.identity.and_then(|identity| identity.version_of_entry()),
+        }
     }
 
     /// Drops the computed inputs of a task. A failed input stays until the leader has decided about
@@ -208,10 +214,10 @@ impl OwnLease {
 
     /// Returns the inputs to decode ahead of their tasks: the next `depth` ready, untried inputs,
     /// except for the inputs that an earlier call has returned.
-    pub(super) fn prefetch(&mut self, depth: usize) -> Vec<TaskInput> {
+    pub(super) fn prefetch(&mut self, depth: usize, view: &View) -> Vec<TaskInput> {
         let new = self.ready.without(&self.tried).lowest(depth).without(&self.prefetched);
         self.prefetched.add(&new);
-        new.indexes().map(|index| self.inputs[&index].for_task()).collect()
+        new.indexes().map(|index| self.task_input(index, view)).collect()
     }
 
     /// Returns the next request to the downloader to start and poll URLs, if that request is due.
@@ -232,8 +238,12 @@ impl OwnLease {
                 self.ready.remove(index..index + 1);
                 continue;
             }
-            let leased = self.inputs.get_mut(&index).expect("a download ends with its input");
-            leased.is_out_of_reach = state == DownloadState::Unreachable;
+            assert!(self.owned.contains(&index), "a download ends with its input");
+            if state == DownloadState::Unreachable {
+                self.out_of_reach.insert(index..index + 1);
+            } else {
+                self.out_of_reach.remove(index..index + 1);
+            }
             self.ready.insert(index..index + 1);
             self.unreported = self.unreported.max(Unreported::ReadyInputs);
             has_update = true;
@@ -265,4 +275,9 @@ impl OwnLease {
             delay: downloads.and_then(|downloads| downloads.delay.clone()),
         })
     }
+}
+
+/// Returns those of the nodes with a replica that are members in `view`.
+pub(super) fn live_holders(holders: &[NodeId], view: &View) -> Vec<Member> {
+    holders.iter().filter_map(|node| view.members.get(node).cloned()).collect()
 }

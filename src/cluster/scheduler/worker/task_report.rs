@@ -3,7 +3,7 @@
 //! The report names the computed inputs as ranges, so its size does not depend on the size of the
 //! task. It has values only for the rows that go into the log, and descriptions only for failures.
 
-use crate::worker::lease::LeasedInput;
+use crate::worker::lease::OwnLease;
 use crate::worker::row_store::RowStore;
 
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ use dlc_messages::scheduler::{
     Assignment, Canary, ReadOutcomes, RunningTask, TaskReport, WarnedRows,
 };
 use dlc_types::InputSet;
+use dlc_types::input_result::{InputFailure, InputResult, limit_size};
 use dlc_types::model::ModelKey;
 use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, TEXT_MAX};
 use dlc_types::row::Row;
@@ -30,7 +31,9 @@ pub(super) struct AcceptedTask {
     pub(super) assigned: RunningTask,
     pub(super) model: ModelKey,
     /// The inputs of the task, by index. They may leave the lease while the task runs.
-    inputs: BTreeMap<u32, LeasedInput>,
+    inputs: BTreeMap<u32, Arc<Input>>,
+    /// The URLs that had failed before a server got the request.
+    out_of_reach: InputSet,
     /// Whether the rows stay in this node's memory, instead of going to the leader for the Raft
     /// log.
     holds_rows: bool,
@@ -43,11 +46,11 @@ pub(super) struct AcceptedTask {
 }
 
 impl AcceptedTask {
-    /// Records a task with these `inputs`. Earlier tasks have left some of them `unfinished`.
+    /// Records a task with these `inputs` of `lease`.
     pub(super) fn new(
         assignment: &Assignment,
-        inputs: Vec<LeasedInput>,
-        unfinished: &InputSet,
+        inputs: Vec<Arc<Input>>,
+        lease: &OwnLease,
     ) -> AcceptedTask {
         let calls_endpoint = assignment.output.calls_endpoint();
         AcceptedTask {
@@ -57,11 +60,12 @@ impl AcceptedTask {
                 inputs: assignment.inputs.clone(),
             },
             model: assignment.model.clone(),
-            inputs: inputs.into_iter().map(|leased| (leased.input.head.index, leased)).collect(),
+            inputs: inputs.into_iter().map(|input| (input.head.index, input)).collect(),
+            out_of_reach: lease.out_of_reach().common(&assignment.inputs),
             holds_rows: assignment.hold.is_some(),
             canaries_wanted: assignment.canaries_wanted.into(),
             calls_endpoint,
-            awaited: if calls_endpoint { unfinished.clone() } else { InputSet::default() },
+            awaited: if calls_endpoint { lease.unfinished().clone() } else { InputSet::default() },
         }
     }
 
@@ -78,11 +82,11 @@ impl AcceptedTask {
         result.unfinished.retain(|index| self.inputs.contains_key(index));
         result.rows.sort_by_key(|(index, _)| *index);
         result.rows.dedup_by_key(|(index, _)| *index);
-        result.rows.iter_mut().for_each(|(_, outcome)| outcome.limit());
+        result.rows.iter_mut().for_each(|(_, result)| limit_size(result));
         if !self.holds_rows {
             limit_logged_rows(&mut result.rows);
         }
-        let computed = result.rows.iter().filter(|(_, outcome)| !outcome.is_error());
+        let computed = result.rows.iter().filter(|(_, result)| result.is_ok());
         let computed = InputSet::from_iter(computed.map(|(index, _)| *index));
         let mut report = TaskReport {
             id: result.id,
@@ -101,10 +105,10 @@ impl AcceptedTask {
             choice: result.choice,
             calls: result.calls,
         };
-        for (index, outcome) in result.rows {
+        for (index, attempt) in result.rows {
             if !self.holds_rows {
-                report.rows.extend(outcome.row().cloned());
-            } else if let Some(row) = held_row(&self.inputs[&index].input, outcome) {
+                report.rows.extend(attempt.ok());
+            } else if let Some(row) = held_row(&self.inputs[&index], attempt) {
                 report.held_bytes += row.bytes() as u64;
                 store.hold(self.assigned.job, row);
             }
@@ -114,25 +118,25 @@ impl AcceptedTask {
 
     fn read_outcomes(&self, result: &TaskResult) -> ReadOutcomes {
         let mut reads = ReadOutcomes::default();
-        let finished = result.rows.iter().map(|(index, outcome)| (index, Some(outcome)));
-        for (index, outcome) in finished.chain(result.unfinished.iter().map(|index| (index, None)))
+        let finished = result.rows.iter().map(|(index, attempt)| (index, Some(attempt)));
+        for (index, attempt) in finished.chain(result.unfinished.iter().map(|index| (index, None)))
         {
             if self.awaited.contains(index) {
                 continue;
             }
             // Only the canary is not among the inputs.
-            let leased = self.inputs.get(index);
+            let input = self.inputs.get(index);
             // One URL says nothing about whether this node can read the job's other inputs.
-            if leased.is_some_and(|leased| leased.input.content.url().is_some()) {
+            if input.is_some_and(|input| input.content.url().is_some()) {
                 continue;
             }
-            match outcome {
+            match attempt {
                 // `None` is an input that was read, but is only partly computed.
-                None | Some(Outcome::Row(_)) => {
+                None | Some(Ok(_)) => {
                     reads.has_read = true;
-                    reads.has_read_canary |= leased.is_none();
+                    reads.has_read_canary |= input.is_none();
                 }
-                Some(Outcome::Unavailable(reason) | Outcome::Postponed(reason)) => {
+                Some(Err(InputFailure::Unavailable(reason) | InputFailure::Postponed(reason))) => {
                     reads.failure = Some(reason[..reason.floor_char_boundary(TEXT_MAX)].into());
                 }
                 Some(_) => {}
@@ -141,23 +145,24 @@ impl AcceptedTask {
         reads
     }
 
-    fn failures(&self, outcomes: &[(u32, Outcome)]) -> Vec<(Arc<Input>, Outcome)> {
+    fn failures(&self, results: &[(u32, InputResult)]) -> Vec<(Arc<Input>, InputFailure)> {
         let mut failures = Vec::new();
         let mut bytes = 0;
-        for (index, outcome) in outcomes.iter().filter(|(_, outcome)| outcome.is_error()) {
+        for (index, result) in results {
+            let Err(failure) = result else { continue };
             if bytes >= FAILURE_BYTES_MAX {
                 break;
             }
-            let leased = &self.inputs[index];
-            bytes += leased.input.bytes() + outcome.bytes();
-            let outcome = match outcome.clone() {
+            let input = &self.inputs[index];
+            bytes += input.bytes() + failure.reason().len();
+            let failure = match failure.clone() {
                 // Another node may have a route to the host.
-                Outcome::Unreadable(reason) if leased.is_out_of_reach => {
-                    Outcome::Unavailable(reason)
+                InputFailure::Unreadable(reason) if self.out_of_reach.contains(index) => {
+                    InputFailure::Unavailable(reason)
                 }
-                outcome => outcome,
+                failure => failure,
             };
-            failures.push((leased.input.clone(), outcome));
+            failures.push((input.clone(), failure));
         }
         failures
     }
@@ -165,7 +170,7 @@ impl AcceptedTask {
     /// Returns the last `computed` inputs as candidates for canaries. URLs are left out, because
     /// reading one URL says nothing about the others.
     fn canaries(&self, computed: &InputSet) -> Vec<Canary> {
-        let inputs = computed.indexes().rev().map(|index| &self.inputs[&index].input);
+        let inputs = computed.indexes().rev().map(|index| &self.inputs[&index]);
         let mut canaries = Vec::new();
         for input in inputs.filter(|input| input.content.url().is_none()).take(self.canaries_wanted)
         {
@@ -181,10 +186,10 @@ impl AcceptedTask {
     fn warnings(&self, by_input: BTreeMap<u32, String>) -> BTreeMap<String, WarnedRows> {
         let mut warnings: BTreeMap<String, WarnedRows> = BTreeMap::new();
         for (index, warning) in by_input {
-            let Some(leased) = self.inputs.get(&index) else { continue };
+            let Some(input) = self.inputs.get(&index) else { continue };
             let rows = warnings.entry(warning).or_default();
             if rows.inputs.is_empty() {
-                rows.example.clone_from(&leased.input.head.file);
+                rows.example.clone_from(&input.head.file);
             }
             rows.inputs.insert(index..index + 1);
         }
@@ -194,25 +199,27 @@ impl AcceptedTask {
 
 /// Drops the rows beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. This is only a
 /// safeguard: a logged row is a label and its score, so those of the largest task fit easily.
-fn limit_logged_rows(outcomes: &mut Vec<(u32, Outcome)>) {
+fn limit_logged_rows(results: &mut Vec<(u32, InputResult)>) {
     let mut bytes = 0;
-    outcomes.retain(|(_, outcome)| {
-        let Ok(row) = outcome.row() else { return true };
+    results.retain(|(_, result)| {
+        let Ok(row) = result else { return true };
         bytes += row.0.len();
         bytes <= RESULT_BYTES_MAX
     });
 }
 
-/// Returns the row that `input` gets if the leader accepts `outcome`. Only the leader knows whether
+/// Returns the row that `input` gets if the leader accepts `result`. Only the leader knows whether
 /// a failure is final, so the node holds an error row for each failure.
-fn held_row(input: &Input, outcome: Outcome) -> Option<Row> {
-    let outcome = match outcome {
-        Outcome::Postponed(_) | Outcome::Retired => return None,
-        Outcome::Unavailable(reason) | Outcome::Unreadable(reason) => Outcome::Error(reason),
+fn held_row(input: &Input, result: InputResult) -> Option<Row> {
+    let outcome = match result {
+        Ok(row) => Outcome::Row(row),
+        Err(InputFailure::Postponed(_)) => return None,
         // Reruns skip an undecodable input until it changes, which they cannot detect for a URL. A
         // plain error makes them try the URL again.
-        Outcome::Undecodable(reason) if input.content.url().is_some() => Outcome::Error(reason),
-        Outcome::Row(_) | Outcome::Error(_) | Outcome::Undecodable(_) => outcome,
+        Err(InputFailure::Undecodable(reason)) if input.content.url().is_none() => {
+            Outcome::Undecodable(reason)
+        }
+        Err(failure) => Outcome::Error(failure.reason().into()),
     };
     Some(input.head.clone().complete(outcome))
 }

@@ -172,7 +172,7 @@ impl Survey {
         // These parts have left the queue, even if another part of the batch has failed.
         for row in read.iter().flat_map(|(_, rows)| rows) {
             match (self.stage, &row.outcome) {
-                (Stage::UnreadRows, Outcome::Unavailable(reason)) => self.add_unread(row, reason),
+                (Stage::UnreadRows, Outcome::Unread(reason)) => self.add_unread(row, reason),
                 (Stage::UnreadRows, _) => {}
                 (Stage::UnclaimedResults, _) => self.check_unclaimed(row),
                 (Stage::Errors, outcome) => {

@@ -76,14 +76,14 @@ impl Span {
             _ => None,
         };
         let is_error = row.outcome.is_error();
-        let is_unread = matches!(row.outcome, Outcome::Unavailable(_) | Outcome::Retired);
+        let is_unread = matches!(row.outcome, Outcome::Unread(_));
         Span { first: identity_of(row), rows: 1, is_error, refused_by, is_unread }
     }
 
     /// Returns the outcome of one of these error rows, whose column `error` has this `reason`.
     pub(crate) fn error(&self, reason: String) -> Outcome {
         if self.is_unread {
-            Outcome::Unavailable(reason)
+            Outcome::Unread(reason)
         } else if self.is_undecodable() {
             Outcome::Undecodable(reason)
         } else {

@@ -23,7 +23,7 @@ use dlc_model::backend::Device;
 use dlc_os::{compute_threads, parent, terminal};
 use dlc_predictor::{ImageFile, Predictor, decoder};
 use dlc_storage::{Root, SourceError, Store as _};
-use dlc_types::outcome::Outcome;
+use dlc_types::input_result::InputFailure;
 use dlc_types::source::listing::RelativePath;
 use dlc_types::text::positive;
 
@@ -133,14 +133,14 @@ enum Image {
 }
 
 impl ImageFile for Image {
-    fn read(self) -> Result<Vec<u8>, Outcome> {
+    fn read(self) -> Result<Vec<u8>, InputFailure> {
         match self {
             Image::Encoded(content) => Ok(content.to_vec()),
             Image::Path(path) => Root::local("/".as_ref())
                 .map_err(SourceError::from)
                 .and_then(|root| root.read_whole(&path, UNCONVERTED_BYTES_MAX))
-                .map_err(|error| Outcome::Error(error.to_string())),
-            Image::Missing(reason) => Err(Outcome::Error(reason)),
+                .map_err(|error| InputFailure::Error(error.to_string())),
+            Image::Missing(reason) => Err(InputFailure::Error(reason)),
         }
     }
 }

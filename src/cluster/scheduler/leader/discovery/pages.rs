@@ -119,7 +119,7 @@ impl Pages {
         }
         // Prefetch only when the leasable inputs are down to one page, or to one task per node.
         // That is early enough to hide the loading time.
-        if job.cancelled || leasable > PAGE_INPUTS_MAX.max(capacity) {
+        if job.is_aborted() || leasable > PAGE_INPUTS_MAX.max(capacity) {
             return None;
         }
         self.window.iter().find(|page| !self.has(job, page)).map(|page| page.start)

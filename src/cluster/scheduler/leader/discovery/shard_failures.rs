@@ -27,7 +27,7 @@ pub(super) fn row_of_lost_member(job: &Job, index: u32, page: &ListedPage) -> Ro
     let run = job.table_run();
     let identity =
         run.map(|run| run.identify(Identity::new(IdentityKind::Unread, file.as_bytes()), index));
-    let outcome = if run.is_some() { Outcome::Unavailable(cause) } else { Outcome::Error(cause) };
+    let outcome = if run.is_some() { Outcome::Unread(cause) } else { Outcome::Error(cause) };
     Row { index, file, truth: None, kept: None, outcome, identity }
 }
 

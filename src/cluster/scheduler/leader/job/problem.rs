@@ -37,7 +37,7 @@ impl ActiveJob {
             .or_else(|| self.explain_outage(job, nodes))
             .or_else(|| self.explain_servers(nodes).filter(|_| !job.is_done_computing()))
             .or_else(|| self.runners.explain(self.find_failing_runners(nodes)));
-        if fault.is_some() || job.paused || job.idle_time(uptime) < STALL_TIME {
+        if fault.is_some() || job.is_paused() || job.idle_time(uptime) < STALL_TIME {
             return fault;
         }
         if let Some(progress) = self.describe_regions(now, nodes) {
@@ -71,7 +71,7 @@ impl ActiveJob {
 
     /// Says which load of a model holds the job up, if any.
     pub(crate) fn explain_loading(&self, now: Time, job: &Job, nodes: &Nodes) -> Option<String> {
-        if job.paused || job.is_done_computing() || !job.needs_model() {
+        if job.is_paused() || job.is_done_computing() || !job.needs_model() {
             return None;
         }
         if let Some(cause) = self.explain_model(job, nodes) {

@@ -7,6 +7,7 @@ use dlc_messages::scheduler::held::RowHead;
 use dlc_messages::scheduler::leases::Input;
 use dlc_messages::scheduler::{FinishedTask, HeldByTask, LoggedRow, TaskReport};
 use dlc_types::failpoints::Failpoint;
+use dlc_types::input_result::InputFailure;
 use dlc_types::metrics::stages::Stage;
 use dlc_types::outcome::Outcome;
 use dlc_types::parts::Identity;
@@ -106,21 +107,21 @@ impl ActiveJob {
     fn judge_failures(
         &mut self,
         attempt: &Attempt,
-        failures: &[(Arc<Input>, Outcome)],
+        failures: &[(Arc<Input>, InputFailure)],
         finished: &mut FinishedTask,
     ) {
         let mut immediate = InputSet::default();
-        for (input, outcome) in failures {
+        for (input, failure) in failures {
             let index = input.head.index;
             // The input has a row already, or another node is trying it.
             if !self.leases.is_open_to(attempt.node, index) {
                 continue;
             }
-            if let Outcome::Error(_) = outcome {
+            if let InputFailure::Error(_) = failure {
                 self.suspects.handle_error(index);
             }
-            if self.retries.handle_failure(attempt, &self.source, input, outcome) {
-                self.accept_error(attempt.job, input, outcome, finished);
+            if self.retries.handle_failure(attempt, &self.source, input, failure) {
+                self.accept_error(attempt.job, input, failure, finished);
                 continue;
             }
             self.leases.put_aside(&index.into());
@@ -141,20 +142,21 @@ impl ActiveJob {
         &mut self,
         job: &Job,
         input: &Input,
-        outcome: &Outcome,
+        failure: &InputFailure,
         finished: &mut FinishedTask,
     ) {
         let index = input.head.index;
-        let reason = outcome.row().expect_err("a row is never a final failure").to_string();
+        let reason = failure.reason().to_string();
         self.retries.forget(&index.into());
         self.leases.finish_anywhere(&index.into());
         self.output.count_rows(1, 0);
         // The image at a URL is assumed never to change. If the URL has had a result, then anything
         // else that its server sends, such as a login page, is a failure to read.
-        let is_unread = matches!(outcome, Outcome::Unavailable(_) | Outcome::Unreadable(_))
-            || input.content.url().is_some();
+        let is_unread =
+            matches!(failure, InputFailure::Unavailable(_) | InputFailure::Unreadable(_))
+                || input.content.url().is_some();
         if is_unread && may_have_result(job, &input.head) {
-            self.output.settle([input.head.clone().complete(Outcome::Unavailable(reason))]);
+            self.output.settle([input.head.clone().complete(Outcome::Unread(reason))]);
         } else if job.logs_rows() {
             finished.rows.push((index, LoggedRow::Small(Outcome::Error(reason))));
         } else {
@@ -186,7 +188,7 @@ fn finished_task(
         rows: Vec::new(),
         canaries: Vec::new(),
         held: HeldByTask { bytes: report.held_bytes, ..HeldByTask::default() },
-        choice: job.choices.unrecorded(node, &report.choice),
+        choice: job.statistics.choices().unrecorded(node, &report.choice),
         usage: None,
     }
 }

@@ -39,7 +39,7 @@ const FAILING_TASK_INPUTS: usize = 16;
 pub(crate) fn automatic_batch(job: &Job, nodes: &Nodes) -> u32 {
     let parallelism = nodes.records().map(WorkerRecord::parallelism).max().unwrap_or(1);
     let size = (AUTOMATIC_ROUNDS_MAX * parallelism).min(LARGE_TASK_INPUTS_MAX);
-    job.largest_task.max(size as u32)
+    job.statistics.largest_task().max(size as u32)
 }
 
 impl ActiveJob {

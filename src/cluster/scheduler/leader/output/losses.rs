@@ -95,13 +95,13 @@ impl Losses {
         let drop_rows = |file| JobCommand::DropRows { job: job.id, file };
         let lost_page =
             self.needed_page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
-        if job.cancelled {
+        if job.is_aborted() {
             // A cancelled job only waits for its rows to be stored. That needs the names of their
             // inputs, so the rows of a lost page are dropped.
             return lost_page.map(drop_rows).into_iter().collect();
         }
         // A loss alone fails no job: nodes that have loaded the model can finish without its files.
-        let is_stalled = now.since(self.progress_seen_at) >= FAILURE_PATIENCE && !job.paused;
+        let is_stalled = now.since(self.progress_seen_at) >= FAILURE_PATIENCE && !job.is_paused();
         let reason = if is_stalled && lost_page.is_some() {
             "its list of inputs is lost with all its replicas, and listing the source again did \
              not give the same files: submit the job again"

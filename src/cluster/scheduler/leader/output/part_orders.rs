@@ -228,7 +228,7 @@ impl WorkerOrders {
                 self.problem = Some(format!("{node} cannot store its rows in SDFS: {cause}"));
                 let since = *self.failing_since.get_or_insert(now);
                 // The worker may never reach the storage nodes again, and the job must still end.
-                if (nodes.count() > 1 || job.cancelled) && now.since(since) >= UPLOAD_PATIENCE {
+                if (nodes.count() > 1 || job.is_aborted()) && now.since(since) >= UPLOAD_PATIENCE {
                     self.failing_since = None;
                     self.excluded_until = now + UPLOAD_PATIENCE;
                     commands.extend(drop_all);
@@ -253,7 +253,7 @@ fn must_write_early(ctx: &Context, held: &HeldRows, node: &WorkerRecord) -> bool
     if node.status().is_some_and(|status| !status.held_jobs.contains(&job.id)) {
         return true;
     }
-    if !job.paused && !node.is_draining() {
+    if !job.is_paused() && !node.is_draining() {
         return false;
     }
     // Wait briefly for the node's last task, so that its rows go into the same part.

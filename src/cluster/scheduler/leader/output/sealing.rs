@@ -49,7 +49,7 @@ pub(super) fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
     // A cancelled job keeps the rows that it has, although their pages will never be complete.
     let page = pages_with_logged_rows(job)
-        .find(|page| (job.cancelled || is_complete(page)) && pages.has(job, page))?;
+        .find(|page| (job.is_aborted() || is_complete(page)) && pages.has(job, page))?;
     let rows = logged_rows(job, pages, page, PART_BYTES as usize);
     Some(file_of_rows(job, rows))
 }
@@ -72,7 +72,7 @@ fn file_of_rows(job: &Job, rows: Vec<Row>) -> JobFileContent {
 pub(super) fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
     // Once the job has ended, nothing would compute the rows of a lost part again. A cancelled
     // job computes nothing anyway.
-    if !job.may_end() || (losses.has_lost_part(job) && !job.cancelled) {
+    if !job.may_end() || (losses.has_lost_part(job) && !job.is_aborted()) {
         return None;
     }
     let table = job.writing.as_ref().and_then(|writing| writing.table.clone());
@@ -90,6 +90,6 @@ pub(super) fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
         },
         table,
         skipped: job.skipped().total(),
-        is_complete: !job.cancelled,
+        is_complete: !job.is_aborted(),
     })))
 }

@@ -58,7 +58,7 @@ impl SettledRows {
             return Vec::new();
         }
         let (_, since) = *progress.get_or_insert((job.row_count, now));
-        if job.paused || since + IDLE_TIME <= now {
+        if job.is_paused() || since + IDLE_TIME <= now {
             return rows.values().collect();
         }
         ctx.outbox.wake_at(since + IDLE_TIME);

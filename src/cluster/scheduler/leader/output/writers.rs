@@ -150,7 +150,7 @@ impl<'a> WriterView<'a> {
 
     /// Returns whether the job waits for its destination, and not for a user or for a node.
     fn has_outage(&self) -> bool {
-        if self.job.paused || self.job.cancelled {
+        if self.job.is_paused() || self.job.is_aborted() {
             return false;
         }
         match self.writer {
@@ -167,7 +167,7 @@ impl<'a> WriterView<'a> {
     /// Returns the next of the two commands that abandon the job. The first fails the job, which
     /// also marks it as cancelled. The second records that its table is closed, without a summary.
     fn give_up(&self, reason: &str) -> JobCommand {
-        if self.job.cancelled {
+        if self.job.is_aborted() {
             self.log(WriterEvent::Closed(None))
         } else {
             JobCommand::Fail { job: self.job.id, reason: reason.into() }
@@ -255,11 +255,11 @@ impl Supervisor {
         // the table lease would get this job refused.
         let is_queued = view.generation == 0
             && state.writing_to(&view.parts.root).next().is_some_and(|first| first.id != job.id);
-        if is_queued && !job.cancelled {
+        if is_queued && !job.is_aborted() {
             return;
         }
         // The first node to report to a new leader must not be taken for the only candidate.
-        if view.writer.is_none() && !job.cancelled && !nodes.knows_all_shares(now) {
+        if view.writer.is_none() && !job.is_aborted() && !nodes.knows_all_shares(now) {
             return ctx.outbox.wake_at(now + REPORT_POLL_INTERVAL);
         }
         if self.search.as_ref().is_some_and(|search| search.generation() != view.generation) {
@@ -331,7 +331,7 @@ impl Supervisor {
             }
             return None;
         }
-        if view.job.cancelled && self.must_close(now, view, outbox) {
+        if view.job.is_aborted() && self.must_close(now, view, outbox) {
             return Some(view.log(WriterEvent::Closed(None)));
         }
         let Some(writer) = view.writer else { return self.fill_vacancy(now, view, outbox) };

@@ -11,32 +11,32 @@ fn readers() -> Readers {
 }
 
 /// Reports that input 0 has failed on the node `name`. Returns whether it gets an error row.
-fn fail(retries: &mut Retries, name: &str, outcome: &Outcome) -> bool {
+fn fail(retries: &mut Retries, name: &str, failure: &InputFailure) -> bool {
     let jobs = one_job(1, 1);
     let job = jobs.job(JobId(0)).unwrap();
     let node = &node(name);
     let readers = &readers();
     let attempt = Attempt { now: Time(0), job, node, evidence: Evidence::SourceWorks, readers };
     let input = Arc::new(Pages::default().input(job, 0));
-    retries.handle_failure(&attempt, &SourceHealth::default(), &input, outcome)
+    retries.handle_failure(&attempt, &SourceHealth::default(), &input, failure)
 }
 
 #[test]
 fn an_undecodable_input_gets_its_error_row_on_a_second_node() {
     let mut retries = Retries::default();
-    let outcome = Outcome::Undecodable("the image is truncated".into());
+    let failure = InputFailure::Undecodable("the image is truncated".into());
 
-    assert!(!fail(&mut retries, "a", &outcome));
+    assert!(!fail(&mut retries, "a", &failure));
     let due = retries.due(Time(0), &readers(), &(0..1).into());
     assert_eq!(Vec::from_iter(due.into_keys()), [node("b")]);
-    assert!(fail(&mut retries, "b", &outcome));
+    assert!(fail(&mut retries, "b", &failure));
 }
 
 #[test]
 fn a_postponed_input_never_gets_an_error_row() {
     let mut retries = Retries::default();
-    let outcome = Outcome::Postponed("the node is still reading".into());
+    let failure = InputFailure::Postponed("the node is still reading".into());
     for name in ["a", "b"].repeat(10) {
-        assert!(!fail(&mut retries, name, &outcome));
+        assert!(!fail(&mut retries, name, &failure));
     }
 }

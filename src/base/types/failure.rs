@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ModelName;
 use crate::input_result::{InputFailure, InputResult};
+use crate::{ModelName, is_shorter};
 
 /// How long runners may keep failing before their job, or the call of a predictor, fails.
 pub const RECOVERY_TIME_MAX: Duration = Duration::from_secs(120);
@@ -18,6 +18,7 @@ const IMMEDIATE_RESTARTS: u32 = 5;
 const RESTART_DELAY_MIN: Duration = Duration::from_secs(2);
 /// The longest delay of a restart. Several attempts fit into [`RECOVERY_TIME_MAX`].
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(32);
+const _: () = assert!(is_shorter(RESTART_DELAY_MAX.saturating_mul(3), RECOVERY_TIME_MAX));
 
 /// What has caused a batch to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@
 //! | [`model`] | the identity, the origin and the outputs of a model |
 //! | [`input_result`] | what a worker reports for one input |
 //! | [`row`], [`outcome`] | what is stored for one input |
-//! | [`parts`] | the parts of a table, and what its writer reports |
+//! | [`parts`], [`part_format`] | the parts of a table, and what its writer reports |
 //! | [`failure`] | why a model does not load, and who is to blame for a failed batch |
 //! | [`calls`], [`downloads`] | the states of requests to an endpoint, and of the downloads of URLs |
 //! | [`metrics`] | accuracy, and the times of a job's stages |
@@ -40,6 +40,7 @@ pub mod model;
 mod model_names;
 mod name_error;
 pub mod outcome;
+pub mod part_format;
 pub mod parts;
 mod replicas;
 mod rng;
@@ -64,4 +65,4 @@ pub use self::model_names::{ModelFile, ModelName};
 pub use self::name_error::NameError;
 pub use self::replicas::{LocatedBlob, UploadedFile};
 pub use self::rng::Rng;
-pub use self::time::{SlidingWindowRate, Time, WallTime};
+pub use self::time::{SlidingWindowRate, Time, WallTime, is_shorter};

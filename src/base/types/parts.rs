@@ -15,7 +15,6 @@
 //! Each row has an [`Identity`], by which a later run recognizes its input. The crate `dlc-tables`
 //! has the writer. Only a node that sees the client's [`Landmark`] becomes the writer.
 
-mod format;
 mod identity;
 mod inspection;
 mod names;
@@ -26,13 +25,11 @@ use std::num::NonZero;
 use std::ops::Range;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::format::{
-    PART_BYTES, PART_ROWS, PartFormat, PartKind, StagingArea, TableFormat, is_full,
-};
 pub use self::identity::{Identity, IdentityKind, hash};
 pub use self::inspection::{
     AccessFault, Inspection, InspectionRequest, Landmark, MarkerId, Observation, PlacedMarker,
@@ -45,6 +42,11 @@ use crate::source::kept::KeptColumn;
 use crate::source::omissions::Tally;
 use crate::source::selection::Format;
 use crate::{BlobId, Digest, encode};
+
+/// The longest pause of a writer between two attempts to reach its storage.
+pub const WRITER_PAUSE_MAX: Duration = Duration::from_secs(4);
+/// A writer that is not stuck reports its status at least this often.
+pub const WRITER_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The destination of a job with `--out DIR/`, and the settings that are compared with earlier
 /// runs.

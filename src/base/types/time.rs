@@ -7,6 +7,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// Compares two durations in a constant expression, where `<` cannot be used. A limit that is only
+/// right relative to another asserts that with this function, so that the compiler checks it.
+pub const fn is_shorter(first: Duration, second: Duration) -> bool {
+    first.as_nanos() < second.as_nanos()
+}
+
 /// Monotonic time: nanoseconds since this process (or the simulation) started.
 ///
 /// Only comparable within one process. State machines take it as an argument and never read a

@@ -56,13 +56,14 @@ use dlc_messages::client::{
 };
 use dlc_messages::log::Change;
 use dlc_messages::peer::Purpose;
+use dlc_messages::timeouts::REQUEST_TIMEOUT;
 use dlc_messages::{WireError, read_message, send_message};
 use dlc_os::progress;
 use dlc_sdfs::upload::ATTEMPTS_MAX;
 use dlc_transport::secure::Channel;
 pub use dlc_transport::secure::Keyring;
 use dlc_transport::{Dialer, dial};
-use dlc_types::RequestId;
+use dlc_types::{RequestId, is_shorter};
 
 pub use self::error::{ClientError, ErrorKind};
 
@@ -71,6 +72,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a node's reply. Exceeds the time that a node waits for a coordinator, so that the
 /// node's own refusal arrives first.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const _: () = assert!(is_shorter(REQUEST_TIMEOUT, REPLY_TIMEOUT));
 /// Interval between terminal notices while a reply is overdue.
 const NOTICE_PERIOD: Duration = Duration::from_secs(3);
 

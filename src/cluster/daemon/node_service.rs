@@ -25,9 +25,9 @@ use dlc_messages::{
 };
 use dlc_node::io::NodeEvent;
 use dlc_storage::Writable;
-use dlc_transport::push::{PushEvent, Targets, push};
+use dlc_transport::push::{PushEvent, STALL_TIMEOUT, Targets, push};
 use dlc_transport::{CONNECT_TIMEOUT, Dialer, connect};
-use dlc_types::{Blob, BlobId, ServerId, decode};
+use dlc_types::{Blob, BlobId, ServerId, decode, is_shorter};
 
 use crate::disk::{BlobBatch, BlobStore};
 use crate::driver_request::{DriverRequest, call_driver};
@@ -49,6 +49,7 @@ const BLOBS_IDLE_MAX: Duration = Duration::from_secs(10);
 const TARGETS_MAX: usize = 8;
 /// Interval of the keepalives sent to an uploader while downstream nodes have not responded.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
+const _: () = assert!(is_shorter(KEEPALIVE_INTERVAL.saturating_mul(3), STALL_TIMEOUT));
 /// How long a connection's thread waits for room in a queue to the node's state machine.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the progress reports sent to `fsck`.

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_messages::client::{DashboardAddress, NodeRequest, RequestHandler};
+use dlc_messages::timeouts::{DRAIN_TIMEOUT, KILL_GRACE};
 use dlc_os::process::exit;
 use dlc_os::signals;
+use dlc_types::is_shorter;
 
 use crate::disk::DiskError;
 use crate::net::address::external_ip;
@@ -21,6 +23,11 @@ use crate::system::SystemError;
 const CONNECTIONS_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the remaining threads, after the connections have been closed.
 const THREADS_GRACE_PERIOD: Duration = Duration::from_secs(5);
+// A node that has drained ends by itself before it is killed.
+const _: () = assert!(is_shorter(
+    DRAIN_TIMEOUT.saturating_add(CONNECTIONS_GRACE_PERIOD).saturating_add(THREADS_GRACE_PERIOD),
+    KILL_GRACE
+));
 
 /// Why a process failed to start.
 #[derive(Debug, thiserror::Error)]

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
+use dlc_messages::timeouts::DETECTION_MAX;
 use dlc_types::SUCCESSORS;
 
-use crate::introducer::BOOTSTRAP_TIMEOUT;
+use crate::introducer::{BOOTSTRAP_TIMEOUT, SILENCE_TIMEOUT, STARTUP_WAIT};
 
 const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -81,7 +82,7 @@ pub(crate) const CHECK_LIFETIME: Duration = millis(5000);
 /// Maximum number of concurrent reachability checks. Further joining nodes must retry.
 pub(crate) const CHECKS_MAX: usize = 64;
 /// Timeout of a membership request over TCP, including its reply.
-pub(crate) const EXCHANGE_TIMEOUT: Duration = millis(3000);
+pub const EXCHANGE_TIMEOUT: Duration = millis(3000);
 /// Number of times that a leaving member announces its departure.
 pub(crate) const LEAVE_ROUNDS: u32 = 3;
 /// Interval between a leaving member's announcements of its departure.
@@ -102,9 +103,6 @@ pub(crate) const PIGGYBACK_MAX: u32 = 4 * SUCCESSORS as u32;
 /// Time after which an update leaves the gossip queue, however rarely it was piggybacked.
 pub(crate) const PIGGYBACK_LIFETIME: Duration = millis(10_000);
 
-/// All live members must learn of a silent failure within this time.
-const DETECTION_MAX: Duration = millis(5000);
-
 const _: () = {
     let detection = PROBE_PERIOD.as_millis()
         + PROBE_WINDOW.as_millis()
@@ -117,4 +115,7 @@ const _: () = {
     assert!(ACK_TIMEOUT.as_millis() < PROBE_WINDOW.as_millis());
     // Otherwise a node could act on an expired permission to bootstrap a cluster.
     assert!(EXCHANGE_TIMEOUT.as_millis() < BOOTSTRAP_TIMEOUT.as_millis());
+    // An introducer hears from a live member before it begins a cluster, or forgets that member.
+    assert!(2 * ANNOUNCE_PERIOD.as_millis() < STARTUP_WAIT.as_millis());
+    assert!(3 * ANNOUNCE_PERIOD.as_millis() < SILENCE_TIMEOUT.as_millis());
 };

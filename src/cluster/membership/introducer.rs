@@ -24,13 +24,13 @@ use dlc_messages::membership::{
 use dlc_types::{Rng, ServerId, Time};
 
 /// Grace period after startup for existing members to announce themselves.
-const STARTUP_WAIT: Duration = Duration::from_secs(3);
+pub const STARTUP_WAIT: Duration = Duration::from_secs(3);
 /// Maximum time after startup for which undecryptable datagrams can postpone a new cluster. There
 /// is a limit because anyone can send them. It leaves a member time for five handshake attempts,
 /// even if it is never told that the restarted introducer has lost their encryption session.
 const STARTUP_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A member that has not announced itself for this long is no longer considered live.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node's exclusive authorization to bootstrap a cluster lasts. By then, the node must
 /// have persisted the new cluster's log and id.
 pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -72,10 +72,11 @@ use dlc_types::{
 
 use self::admission::ReachabilityCheck;
 use self::anti_entropy::DivergentView;
+pub use self::config::EXCHANGE_TIMEOUT;
 use self::detector::{Detector, ProbeStats};
 pub use self::events::{Event, EventKind};
 use self::gossip::Gossip;
-pub use self::introducer::Introducer;
+pub use self::introducer::{Introducer, STARTUP_WAIT};
 use self::join::{Contacts, JoinState};
 use self::members::{MemberTable, is_live};
 

@@ -31,6 +31,7 @@ pub use self::replicas::{
     UnderReplicated, UnderReplicatedFile, Verified,
 };
 use crate::datasets::{DatasetInfo, DatasetPage};
+use crate::frame::FRAME_MAX;
 use crate::log::Change;
 use crate::metrics::counter::Counter;
 use crate::metrics::rate_chart::RateChart;
@@ -40,6 +41,8 @@ use crate::sdfs::{LocatedVersion, Placement};
 
 /// The number of bytes of a part that one request reads.
 pub const PART_CHUNK_MAX: u64 = 8 << 20;
+// The chunk is a field of a reply, which must fit into a frame.
+const _: () = assert!(PART_CHUNK_MAX < FRAME_MAX as u64);
 
 /// Serves the requests of an in-process client, which needs no connection.
 pub type RequestHandler = Arc<dyn Fn(Request) -> Reply + Send + Sync>;

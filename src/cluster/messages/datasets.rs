@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use dlc_types::source::omissions::Skipped;
-use dlc_types::{BlobId, FileName, RequestId};
+use dlc_types::{BlobId, FileName, RequestId, is_shorter};
 use serde::{Deserialize, Serialize};
 
 use crate::sdfs::LocatedVersion;
@@ -23,6 +23,7 @@ pub const DATASET_FILES_MAX: usize = 10_000_000;
 pub const TEMPORARY_TTL: Duration = Duration::from_secs(30);
 /// How often a client renews its temporary dataset. Several renewals in a row may get lost.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(is_shorter(RENEWAL_INTERVAL.saturating_mul(3), TEMPORARY_TTL));
 
 /// Identifies one invocation of `upload_data`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

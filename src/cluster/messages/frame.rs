@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use dlc_types::encoding::binary::{
     DecodeError, VALUE_BYTES_MAX, compact_size, decode_compact, encode_compact, encoded_size,
 };
+use dlc_types::outcome::RESULT_BYTES_MAX;
+use dlc_types::source::listing::PAGE_BYTES_MAX;
 use dlc_types::{decode, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,6 +21,8 @@ pub const PROTOCOL_VERSION: u8 = 73;
 pub const FRAME_MAX: usize = VALUE_BYTES_MAX;
 /// Maximum payload of a chunk frame, in bytes.
 pub const CHUNK_MAX: usize = 256 << 10;
+// A page of inputs and a batch of rows each travel in one frame, beside their descriptions.
+const _: () = assert!(2 * PAGE_BYTES_MAX <= FRAME_MAX && 2 * RESULT_BYTES_MAX <= FRAME_MAX);
 
 const KIND_MESSAGE: u8 = 1;
 const KIND_CHUNK: u8 = 2;

@@ -13,6 +13,7 @@
 //! | [`scheduler`] | job commands, splits, leases, tasks and worker reports |
 //! | [`results`] | how the rows of a job are stored in SDFS |
 //! | [`metrics`] | counters, rates and the times of tasks |
+//! | [`timeouts`] | the times on which several crates depend |
 //!
 //! Messages are encoded with [`dlc_types::encode`]. Sockets and encryption are in the crate
 //! `dlc-transport`.
@@ -38,6 +39,7 @@ pub mod raft;
 pub mod results;
 pub mod scheduler;
 pub mod sdfs;
+pub mod timeouts;
 
 pub use self::frame::{
     CHUNK_MAX, FRAME_MAX, Frame, PROTOCOL_VERSION, WireError, datagram_size, decode_datagram,

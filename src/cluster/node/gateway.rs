@@ -7,18 +7,20 @@ use std::time::Duration;
 
 use dlc_messages::client::{Refusal, Reply, Request};
 use dlc_messages::peer::PeerMessage;
+use dlc_messages::timeouts::{ELECTION_TIMEOUT_MAX, REQUEST_TIMEOUT};
 use dlc_types::failpoints::Failpoint;
-use dlc_types::{DiskState, NodeId, Time, failpoints};
+use dlc_types::{DiskState, NodeId, Time, failpoints, is_shorter};
 
 use crate::Node;
 use crate::io::RequestToken;
 
-/// How long a request waits for the coordinator's reply.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request waits while no leader is known. Long enough for several elections.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(4);
+const _: () = assert!(is_shorter(ELECTION_TIMEOUT_MAX.saturating_mul(3), LEADERLESS_TIMEOUT));
+const _: () = assert!(is_shorter(LEADERLESS_TIMEOUT, REQUEST_TIMEOUT));
 /// A request without a reply is retransmitted after this time, in case either was lost.
 const RESEND_INTERVAL: Duration = Duration::from_millis(1000);
+const _: () = assert!(is_shorter(RESEND_INTERVAL.saturating_mul(3), REQUEST_TIMEOUT));
 /// The delay before retrying a request that the coordinator was not ready for.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of pending requests per node. Further ones are refused as busy (backpressure).

@@ -7,18 +7,17 @@ use dlc_messages::client::Reply;
 use dlc_messages::peer::PeerMessage;
 use dlc_messages::scheduler::SchedulerMessage;
 use dlc_messages::scheduler::held::{PartOrder, PartReport};
+use dlc_messages::timeouts::{DRAIN_TIMEOUT, ELECTION_TIMEOUT_MAX};
 use dlc_scheduler::worker::row_store::OrderAction;
-use dlc_types::{JobId, ServerId, Time};
+use dlc_types::{JobId, ServerId, Time, is_shorter};
 
 use crate::Node;
 use crate::io::Output;
 
-/// How long a stopping or leaving node waits for its rows to be stored. Kubernetes and Slurm kill a
-/// process 30 s after SIGTERM.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a stopping or leaving node waits while it knows no coordinator. This time suffices for
 /// an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(is_shorter(ELECTION_TIMEOUT_MAX.saturating_mul(2), LEADERLESS_TIMEOUT));
 
 /// The progress of storing the rows in a node's memory before the node stops or leaves.
 #[derive(Clone, Copy, PartialEq, Eq)]

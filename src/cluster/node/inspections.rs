@@ -7,15 +7,15 @@ use std::time::Duration;
 use dlc_messages::peer::PeerMessage;
 use dlc_messages::scheduler::SchedulerMessage;
 use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_messages::timeouts::INSPECTION_INTERVAL_MAX;
 use dlc_types::parts::{Inspection, InspectionRequest, Landmark, MarkerId, PlacedMarker, Sight};
 use dlc_types::{JobId, ServerId, Time};
 
 use crate::context::Context;
 use crate::io::Output;
 
-/// The coordinator repeats its requests every second. After this time without a request, it has
-/// stopped looking for a writer.
-const IDLE_TIME: Duration = Duration::from_secs(3);
+/// After this time without a request, the coordinator has stopped looking for a writer.
+const IDLE_TIME: Duration = INSPECTION_INTERVAL_MAX.saturating_mul(3);
 /// Maximum number of inspections that run at once, each of which may hang on its own thread.
 /// Further requests are dropped, and the coordinator repeats them.
 const RUNNING_MAX: usize = 256;

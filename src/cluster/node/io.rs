@@ -26,7 +26,8 @@ use dlc_types::encoding::stored::Stored as _;
 use dlc_types::failure::LoadFailure;
 use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::model::ModelKey;
-use dlc_types::parts::{Inspection, InspectionRequest, PartFormat, PlacedMarker};
+use dlc_types::part_format::PartFormat;
+use dlc_types::parts::{Inspection, InspectionRequest, PlacedMarker};
 use dlc_types::row::Row;
 use dlc_types::source::listing::{Access, ListedFile, Source};
 use dlc_types::{

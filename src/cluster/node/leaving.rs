@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use dlc_messages::client::Reply;
-use dlc_types::{DiskState, REPLICAS, Time};
+use dlc_raft::DISK_STALL_TIMEOUT;
+use dlc_sdfs::planner::PULL_TIMEOUT;
+use dlc_types::{DiskState, REPLICAS, Time, is_shorter};
 
 use crate::Node;
 use crate::held_rows::Drain;
@@ -16,6 +18,9 @@ use crate::io::{Output, RequestToken};
 /// The node leaves anyway after this long without progress. The coordinator reassigns a stalled
 /// pull to another member sooner than that.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const _: () = assert!(is_shorter(PULL_TIMEOUT, STALL_TIMEOUT));
+// The coordinator knows a stalled disk by then, and does not choose that member again.
+const _: () = assert!(is_shorter(DISK_STALL_TIMEOUT, PULL_TIMEOUT));
 /// The interval between checks of the remaining replicas.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time a waiting client gets a progress reply, and sends its request again.

@@ -10,6 +10,8 @@
 use std::time::Duration;
 
 use dlc_messages::client::Reply;
+use dlc_messages::timeouts::{DRAIN_TIMEOUT, KILL_GRACE};
+use dlc_types::is_shorter;
 
 use crate::Node;
 use crate::context::WaitingClient;
@@ -19,6 +21,7 @@ use crate::io::RequestToken;
 /// How long a stopping node that is the only Raft voter waits for another node to take over its
 /// vote. It then stops anyway.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const _: () = assert!(is_shorter(DRAIN_TIMEOUT.saturating_add(HANDOVER_TIMEOUT), KILL_GRACE));
 
 impl Node {
     pub(super) fn prepare_stop(&mut self, client: RequestToken) {

@@ -10,8 +10,8 @@ use dlc_messages::scheduler::SchedulerMessage;
 use dlc_messages::scheduler::writer::{LookupReply, LookupRequest};
 use dlc_scheduler::state::{Job, Writing};
 use dlc_tables::{Completion, EarlierRows, Goal, PendingPart, WriterOrders, WriterReport};
-use dlc_types::parts::{SourceColumns, WriterActivity, WriterStatus};
-use dlc_types::{JobId, LocatedBlob, ServerId, Time};
+use dlc_types::parts::{SourceColumns, WRITER_REPORT_INTERVAL, WriterActivity, WriterStatus};
+use dlc_types::{JobId, LocatedBlob, ServerId, Time, is_shorter};
 
 use crate::context::Context;
 use crate::io::Output;
@@ -21,6 +21,7 @@ use crate::io::Output;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// A writer that has not reported for this long counts as stuck in a storage operation.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
+const _: () = assert!(is_shorter(WRITER_REPORT_INTERVAL.saturating_mul(3), SILENCE_MAX));
 
 /// This node's writers, by their jobs.
 #[derive(Default)]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub(crate) use dlc_messages::timeouts::ELECTION_TIMEOUT_MAX;
+
 /// Interval between the leader's heartbeats. Heartbeats also trigger retransmission.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between the heartbeats for observers (servers that only read the log), of which a
@@ -10,8 +12,6 @@ pub(super) const OBSERVER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(2
 /// Lower bound of the randomized election timeout. A follower that has heard from its leader within
 /// this time refuses all votes (leader stickiness).
 pub(super) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(600);
-/// Upper bound of the election timeout. A leader steps down if no majority replies within it.
-pub(super) const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1200);
 /// Delay between the voters' staggered elections after the failure detector reports the leader as
 /// failed. Usually long enough for one vote, including its disk write.
 pub(super) const ELECTION_STAGGER: Duration = Duration::from_millis(50);

@@ -47,8 +47,9 @@ use dlc_types::downloads::{DownloadOrder, DownloadReport};
 use dlc_types::failpoints::Failpoint;
 use dlc_types::model::ModelKey;
 use dlc_types::parts::WriterStatus;
-use dlc_types::{Incarnation, InputSet, JobId, NodeId, Term, Time, View, failpoints};
+use dlc_types::{Incarnation, InputSet, JobId, NodeId, Term, Time, View, failpoints, is_shorter};
 
+use crate::load_waits::LOAD_WAIT_MAX;
 use crate::state::Jobs;
 use crate::worker::calls::OpenCalls;
 use crate::worker::lease::{OwnLease, live_holders};
@@ -60,6 +61,9 @@ use crate::worker::task_report::AcceptedTask;
 
 /// Interval at which a worker reports its status.
 pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+// A load wait holds up other jobs until the next report, and for less than 10 s.
+const _: () =
+    assert!(is_shorter(LOAD_WAIT_MAX.saturating_add(STATUS_INTERVAL), Duration::from_secs(10)));
 
 /// Each assignment must carry the worker's current token, a counter. The token's bits from this
 /// position upward hold the node's incarnation, so a restart raises the token.

@@ -18,10 +18,11 @@ use std::time::Duration;
 
 use dlc_messages::client::Refusal;
 use dlc_messages::sdfs::ReplicaChange;
+use dlc_messages::timeouts::DETECTION_MAX;
 use dlc_types::failpoints::Failpoint;
 use dlc_types::{
     Blob, BlobId, DiskState, Health, LocatedBlob, Member, REPLICAS, ServerId, SlidingWindowRate,
-    Time, UploadedFile, View, failpoints,
+    Time, UploadedFile, View, failpoints, is_shorter,
 };
 
 use crate::catalog::{Catalog, VersionRecord};
@@ -40,7 +41,8 @@ const DEQUEUES_PER_PLAN_MAX: usize = 512;
 /// Base timeout for a member to pull a replica, extended by the time that the member's in-flight
 /// bytes take at [`BYTES_PER_SECOND_MIN`]. It is long enough for the leader to detect a dead or
 /// unreachable member, or a stalled disk, before the pull times out.
-const PULL_TIMEOUT: Duration = Duration::from_secs(7);
+pub const PULL_TIMEOUT: Duration = Duration::from_secs(7);
+const _: () = assert!(is_shorter(DETECTION_MAX, PULL_TIMEOUT));
 /// The lowest transfer rate that the timeout of a pull allows for.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// A progress report keeps a member's pulls from timing out for this long. Reports are infrequent

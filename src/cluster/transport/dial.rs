@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use dlc_messages::peer::{Hello, Purpose};
 use dlc_messages::{PROTOCOL_VERSION, WireError, read_message, send_message};
+use dlc_types::is_shorter;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, TcpKeepalive, Type};
 
@@ -20,6 +21,11 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// `TCP_USER_TIMEOUT`: a connection is closed if sent data stays unacknowledged for this long. By
 /// default, the kernel retransmits for 15 minutes.
 const ACK_TIMEOUT: Duration = Duration::from_secs(19);
+// This timeout also ends the keepalives, of which several must be sent first.
+const _: () = assert!(is_shorter(
+    KEEPALIVE_TIME.saturating_add(KEEPALIVE_INTERVAL.saturating_mul(2)),
+    ACK_TIMEOUT
+));
 
 /// TCP maximum segment size, in bytes. Some tunnels drop large packets silently (a path MTU black
 /// hole). A segment of this size fits into 1,280 bytes, the minimum MTU of IPv6.

@@ -23,7 +23,7 @@ use crate::secure::Channel;
 
 /// A receiving node is considered failed if it accepts no data for this long, or acknowledges none.
 /// The kernel enforces the latter (`TCP_USER_TIMEOUT`).
-const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which a sender checks whether its last bytes were acknowledged, and whether the push
 /// was cancelled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -2,7 +2,8 @@
 //! a job's table.
 
 use dlc_types::job::JobSpec;
-use dlc_types::parts::{PartKind, PartsSpec, SourceColumns};
+use dlc_types::part_format::PartKind;
+use dlc_types::parts::{PartsSpec, SourceColumns};
 use dlc_types::source::selection::Format;
 use dlc_types::{JobId, LocatedBlob};
 use rangemap::RangeSet;

@@ -29,7 +29,8 @@ use dlc_types::encoding::stored::decode_untrusted;
 use dlc_types::job::OutputSpec;
 use dlc_types::model::ModelRecord;
 use dlc_types::outcome::Outcome;
-use dlc_types::parts::{PartFormat, SourceColumns};
+use dlc_types::part_format::{PART_BYTES, PartFormat};
+use dlc_types::parts::SourceColumns;
 use dlc_types::row::Row;
 use dlc_types::{Digest, decode, encode};
 use serde::de::DeserializeOwned;
@@ -44,6 +45,8 @@ use crate::environment::{Cause, Encoder, StorageError, TableLayout};
 
 /// The maximum size of a part, in bytes.
 pub const PART_BYTES_MAX: u64 = 512 << 20;
+// A full part must be readable, even if its last task was large and its rows grow in Parquet.
+const _: () = assert!(4 * PART_BYTES <= PART_BYTES_MAX);
 /// The maximum size of an index, in bytes. A full part with the longest labels needs 105 MiB.
 const INDEX_BYTES_MAX: usize = 128 << 20;
 /// The maximum size of an [`IndexStart`], whose column types take several times that in memory.

@@ -4,7 +4,8 @@
 //! and only the writer renames them. So a worker that is paused at any step can leave only a staged
 //! file, which the next holder of the lease deletes.
 
-use dlc_types::parts::{DestinationFile, PartKind, StagingArea};
+use dlc_types::part_format::{PartKind, StagingArea};
+use dlc_types::parts::DestinationFile;
 use dlc_types::{Blob, BlobId, Digest, FileName, UploadedFile};
 
 use crate::environment::{Storage, StorageError};

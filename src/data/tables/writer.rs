@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dlc_types::parts::{WriterActivity, WriterStatus};
+use dlc_types::parts::{WRITER_REPORT_INTERVAL, WriterActivity, WriterStatus};
 use dlc_types::{JobId, Time};
 
 use self::admission::{Admission, Decision};
@@ -35,8 +35,6 @@ use crate::table::table_lease::TABLE_LEASE_TIME;
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a writer starts over.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// A writer that is not stuck reports at least this often.
-const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a writer tells its node.
 #[derive(Clone, Debug)]
@@ -119,7 +117,7 @@ impl Writer {
             }
         };
         // The node takes a silent writer for stuck, so even an idle writer must be called.
-        next.min(now + REPORT_INTERVAL)
+        next.min(now + WRITER_REPORT_INTERVAL)
     }
 
     /// Ends a writer that the log has replaced, and deletes the files that it has only staged. May
@@ -140,7 +138,7 @@ impl Writer {
         self.status.parts_left = left.next_multiple_of(10_usize.pow(left.max(1).ilog10()));
         if let Some((status, reported_at)) = &self.reported
             && *status == self.status
-            && now < *reported_at + REPORT_INTERVAL
+            && now < *reported_at + WRITER_REPORT_INTERVAL
         {
             return None;
         }
@@ -169,7 +167,7 @@ impl Writer {
                 let progress = session.step(now, orders, &pending, batches)?;
                 return Ok(self.handle_progress(now, progress));
             }
-            State::Ended => return Ok(now + REPORT_INTERVAL),
+            State::Ended => return Ok(now + WRITER_REPORT_INTERVAL),
         }
         Ok(now)
     }

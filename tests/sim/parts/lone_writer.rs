@@ -11,9 +11,9 @@ use dlc_tables::{Completion, EarlierRows, Goal, PendingPart, Staging, Writer, Wr
 use dlc_types::encoding::stored::Stored as _;
 use dlc_types::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_types::outcome::Outcome;
+use dlc_types::part_format::{PartFormat, PartKind, StagingArea, TableFormat};
 use dlc_types::parts::{
-    Identity, IdentityKind, NamedIdentity, Opened, PartFormat, PartKind, PartsSpec, RunId,
-    SourceColumns, StagingArea, TableFormat, WriterActivity,
+    Identity, IdentityKind, NamedIdentity, Opened, PartsSpec, RunId, SourceColumns, WriterActivity,
 };
 use dlc_types::row::Row;
 use dlc_types::source::listing::{Cursor, ListedFile, ListedPage};

@@ -7,7 +7,7 @@ use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarg
 use dlc_node::io::NodeEvent;
 use dlc_tables::Staging;
 use dlc_tables::part::encode_part;
-use dlc_types::parts::PartKind;
+use dlc_types::part_format::PartKind;
 use dlc_types::row::Row;
 
 use super::storage::PlainEncoder;

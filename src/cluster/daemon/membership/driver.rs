@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
-use dlc_membership::{Membership, Output, Stats};
+use dlc_membership::{Membership, Output, STARTUP_WAIT, Stats};
 use dlc_messages::Counter;
 use dlc_messages::membership::{Datagram, JoinRefusal};
 use dlc_node::io::NodeEvent;
@@ -29,7 +29,7 @@ use crate::supervisor::{ExitReason, ThreadError};
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A join that takes longer than this is logged. A freshly started introducer normally holds back
 /// new nodes for 3 s.
-const SLOW_JOIN_THRESHOLD: Duration = Duration::from_millis(3500);
+const SLOW_JOIN_THRESHOLD: Duration = STARTUP_WAIT.saturating_add(Duration::from_millis(500));
 /// Minimum interval between saves of the members' addresses.
 const MEMBERS_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use dlc_membership::ExchangeError;
+use dlc_membership::{EXCHANGE_TIMEOUT, ExchangeError};
 use dlc_messages::membership::{MembershipReply, MembershipRequest, WaitReason};
 use dlc_messages::peer::Purpose;
 use dlc_messages::{DATAGRAM_MAX, WireError, read_message, send_message};
 use dlc_transport::secure::{DatagramSessions, Keyring, OpenOutcome};
 use dlc_transport::{connect_udp, dial};
-use dlc_types::Time;
+use dlc_types::{Time, is_shorter};
 
 use crate::ping_handle::{Exchange, PingCommand, PingHandle};
 use crate::system::random_bytes;
@@ -32,6 +32,9 @@ const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// failure detector's thread. After this long, the failure detector has given up on the request
 /// anyway.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+const _: () = assert!(is_shorter(EXCHANGE_TIMEOUT, REPORT_TIMEOUT));
+// The failure detector gets the result of an exchange before it gives up.
+const _: () = assert!(is_shorter(CONNECT_TIMEOUT.saturating_add(REPLY_TIMEOUT), EXCHANGE_TIMEOUT));
 
 pub(crate) fn run(exchanges: Receiver<Exchange>, ping: PingHandle, keyring: &Keyring) {
     for Exchange { id, to, request } in exchanges {

@@ -17,7 +17,7 @@ use dlc_node::io::NodeEvent;
 use dlc_storage::Writable;
 use dlc_tables::part::encode_part;
 use dlc_tables::{Staging, StagingError};
-use dlc_types::parts::{PartKind, StagingArea};
+use dlc_types::part_format::{PartKind, StagingArea};
 use dlc_types::row::Row;
 use dlc_types::{JobId, UploadedFile};
 

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use dlc_types::Time;
+use dlc_transport::push;
+use dlc_types::{Time, is_shorter};
 
 use crate::shared::Shared;
 
 /// Maximum length of one pause. It must be shorter than the sending node's write timeout.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+const _: () = assert!(is_shorter(PAUSE_MAX.saturating_mul(2), push::STALL_TIMEOUT));
 
 /// Limits the calling thread's duty cycle while this node runs inference.
 pub(crate) struct Throttle<'a> {

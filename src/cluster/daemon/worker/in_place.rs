@@ -20,11 +20,13 @@ use crossbeam_channel::{Receiver, Select, Sender, unbounded};
 use dlc_datasets::Source;
 use dlc_messages::scheduler::listing::SharedFile;
 use dlc_messages::scheduler::task::EncodedImage;
+use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_os::compute_threads;
 use dlc_predictor::decoder;
 use dlc_predictor::decoder::{DecodeSpec, Decoded};
 use dlc_storage::{Body, IoThreads, Operation, RootError, Shares, SourceError};
 use dlc_types::input_result::InputFailure;
+use dlc_types::is_shorter;
 use dlc_types::source::listing::Locator;
 
 use super::inputs::{InputKey, check_file_size, error_row, unavailable};
@@ -51,8 +53,11 @@ const UNKNOWN_BYTES: u64 = 512 << 10;
 /// How long a read may make no progress before its input is handed back to the coordinator, so that
 /// the task still finishes on time.
 const POSTPONE_AFTER: Duration = Duration::from_secs(8);
+const _: () =
+    assert!(is_shorter(POSTPONE_AFTER.saturating_add(STALL_POLL_PERIOD), TASK_DEADLINE_MIN));
 /// How long a read may make no progress before its input is reported as unavailable.
 const FAIL_AFTER: Duration = Duration::from_secs(50);
+const _: () = assert!(is_shorter(POSTPONE_AFTER, FAIL_AFTER));
 
 /// An input to read and decode.
 pub(crate) struct ReadRequest {

@@ -12,13 +12,14 @@ use dlc_messages::Counter;
 use dlc_messages::scheduler::AssignmentId;
 use dlc_messages::scheduler::held::TASK_ROW_BYTES_MAX;
 use dlc_messages::scheduler::task::TaskResult;
+use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_node::io::NodeEvent;
 use dlc_os::priority::Priority;
 use dlc_os::small_lru::SmallLru;
 use dlc_predictor::{Feed, Pass, PassResult, PrecisionChecks, Quarantine, RowSize};
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
-use dlc_types::{JobId, Time};
+use dlc_types::{JobId, Time, is_shorter};
 use parking_lot::Mutex;
 
 use super::calls::{CallPass, CallResult};
@@ -28,6 +29,7 @@ use crate::shared::{Resumption, Shared};
 /// Maximum time that a task spends on tiles and crops. The task then leaves its images unfinished,
 /// so that the node can serve other jobs, and does not look hung.
 const TIME_SLICE: Duration = Duration::from_secs(2);
+const _: () = assert!(is_shorter(TIME_SLICE.saturating_mul(2), TASK_DEADLINE_MIN));
 /// How often an idle node drops the partly processed images that no task has continued in time.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(30);
 /// The number of jobs whose [`JobFindings`] a node remembers.

@@ -18,12 +18,13 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
 use dlc_messages::scheduler::task::{Task, TaskInput, TaskResult};
+use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_model::postprocess::StopSignal;
 use dlc_node::io::NodeEvent;
 use dlc_predictor::decoder::DecodeSpec;
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
-use dlc_types::Time;
 use dlc_types::input_result::InputFailure;
+use dlc_types::{Time, is_shorter};
 
 use super::calls::CallPass;
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
@@ -39,6 +40,7 @@ use crate::storage::reader::ReplicaReader;
 /// should take less than a second, so this limit is reached only if the storage hangs, or the
 /// images are far larger than earlier images.
 const READ_TIME_MAX: Duration = Duration::from_secs(3);
+const _: () = assert!(is_shorter(READ_TIME_MAX.saturating_mul(2), TASK_DEADLINE_MIN));
 
 /// A task that this node has accepted.
 pub(crate) struct AssignedTask {

@@ -20,7 +20,8 @@ use std::ops::Range;
 
 use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::outcome::{Outcome, RowBytes};
-use dlc_types::parts::{Identity, PartFormat, PartKind, StagingArea};
+use dlc_types::part_format::{PartFormat, PartKind, StagingArea};
+use dlc_types::parts::Identity;
 use dlc_types::row::{Row, count_errors};
 use dlc_types::{BlobId, FileName, JobId, LocatedBlob, UploadedFile, WallTime};
 use serde::{Deserialize, Serialize};

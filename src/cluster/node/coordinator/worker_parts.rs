@@ -11,9 +11,10 @@ use dlc_messages::client::Refusal;
 use dlc_messages::results::{LoggedPart, RowSpan};
 use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartReport, PartTarget};
 use dlc_messages::scheduler::{JobCommand, SchedulerMessage};
+use dlc_messages::timeouts::DETECTION_MAX;
 use dlc_scheduler::Retransmitter;
 use dlc_scheduler::leader::PartRequest;
-use dlc_types::{BlobId, Index, JobId, NodeId, Time, UploadedFile};
+use dlc_types::{BlobId, Index, JobId, NodeId, Time, UploadedFile, is_shorter};
 
 use super::{CommitOwner, Coordinator, send_to_worker};
 use crate::context::Context;
@@ -24,6 +25,8 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// worker's rows count as lost. The failure detector may never remove a worker that only the
 /// coordinator cannot reach.
 const UNANSWERED_MAX: u32 = 15;
+// The failure detector decides about a dead worker first.
+const _: () = assert!(is_shorter(DETECTION_MAX, RESEND_INTERVAL.saturating_mul(UNANSWERED_MAX)));
 
 /// A part that the coordinator has ordered a worker to write. The coordinator tracks the part until
 /// the log entry that commits it is applied.

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
+use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_types::{JobId, NodeId, Term, Time};
 
 use super::agenda::Change;
 use super::fairness::{FairShare, Standing};
 use super::job::ActiveJob;
 use super::nodes::{Nodes, WorkerRecord};
-use super::speeds::DEADLINE_MIN;
 use super::task::AssignedTask;
 use crate::state::Jobs;
 
@@ -104,7 +104,7 @@ impl ActiveJobs {
         }
         // The job may have ended without this task.
         let active = self.get_running(task.job());
-        Some(task.dispatched() + active.map_or(DEADLINE_MIN, |active| active.time_limit(task)))
+        Some(task.dispatched() + active.map_or(TASK_DEADLINE_MIN, |active| active.time_limit(task)))
     }
 
     /// Ends all leases of `node`, which has crashed or hangs.

@@ -7,7 +7,7 @@ use dlc_messages::scheduler::JobCommand;
 use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
 use dlc_types::failpoints::Failpoint;
 use dlc_types::metrics::accuracy::Accuracy;
-use dlc_types::parts::PartKind;
+use dlc_types::part_format::PartKind;
 use dlc_types::row::{Row, count_errors};
 use dlc_types::source::listing::ListedFile;
 use dlc_types::{FileName, JobId, UploadedFile, WallTime, failpoints};

@@ -9,7 +9,8 @@ use dlc_messages::scheduler::listing::ListRequest;
 use dlc_messages::scheduler::splits::ReadOrder;
 use dlc_messages::scheduler::writer::LookupRequest;
 use dlc_messages::scheduler::{Assignment, AssignmentId, FinishedTask, JobCommand};
-use dlc_types::parts::{InspectionRequest, StagingArea};
+use dlc_types::part_format::StagingArea;
+use dlc_types::parts::InspectionRequest;
 use dlc_types::{JobId, NodeId, Term, Time};
 
 use super::job_file::JobFile;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_messages::scheduler::TaskReport;
+use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_types::input_result::InputFailure;
 use dlc_types::metrics::stages::{Stage, StageTimes};
 use dlc_types::{NodeId, Time};
@@ -11,8 +12,6 @@ use dlc_types::{NodeId, Time};
 use super::task::AssignedTask;
 use crate::state::ASSIGNED_WINDOW;
 
-/// Lower bound of a task's time limit. The inputs of a late task are reassigned.
-pub(crate) const DEADLINE_MIN: Duration = Duration::from_secs(10);
 /// The time limit of a task until a task of its job has been timed.
 pub(crate) const DEADLINE_UNMEASURED: Duration = Duration::from_secs(120);
 /// A task is late once it takes this multiple of its estimated duration.
@@ -137,7 +136,7 @@ impl Speeds {
         // The slowest query counts and not the mean, so that a slow machine does not look hung.
         let Some(query_time) = self.slowest_query else { return DEADLINE_UNMEASURED };
         let queries = (task.inputs().count() + usize::from(task.has_canary())) as u32;
-        DEADLINE_MIN.max(query_time * queries * DEADLINE_FACTOR)
+        TASK_DEADLINE_MIN.max(query_time * queries * DEADLINE_FACTOR)
     }
 
     /// Returns whether `node` spends most of its time waiting for files from other nodes.

@@ -7,10 +7,11 @@ use dlc_types::metrics::stages::StageTimes;
 use dlc_types::{InputSet, JobId, Time};
 
 use crate::Retransmitter;
+use crate::worker::STATUS_INTERVAL;
 
 /// Retransmission interval of an assignment. It is longer than
-/// [`STATUS_INTERVAL`](crate::worker::STATUS_INTERVAL), so that a status can confirm the task first.
-const RESEND_INTERVAL: Duration = Duration::from_millis(750);
+/// [`STATUS_INTERVAL`], so that a status can confirm the task first.
+const RESEND_INTERVAL: Duration = STATUS_INTERVAL.saturating_add(Duration::from_millis(250));
 
 /// The task that a node is running, or has been told to run.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ use dlc_types::job::JobSpec;
 use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::model::FileRef;
 use dlc_types::outcome::Outcome;
-use dlc_types::parts::{PartFormat, TableFormat};
+use dlc_types::part_format::{PartFormat, TableFormat};
 use dlc_types::source::omissions::{Omissions, Skipped, Tally};
 use dlc_types::source::selection::Format;
 use dlc_types::{BlobId, InputSet, JobId, NodeId, WallTime};

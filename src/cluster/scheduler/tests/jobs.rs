@@ -10,7 +10,7 @@ use dlc_messages::scheduler::{FinishedTask, HeldByTask, JobControl, LoggedRow};
 use dlc_types::job::{JobSpec, OutputSpec};
 use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::outcome::Outcome;
-use dlc_types::parts::PartKind;
+use dlc_types::part_format::PartKind;
 use dlc_types::source::omissions::Tally;
 use dlc_types::{JobId, UploadedFile, WallTime};
 use test_fixtures::{inputs, model, model_name, node};

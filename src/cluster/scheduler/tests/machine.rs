@@ -14,9 +14,10 @@ use dlc_messages::scheduler::writer::InspectionReply;
 use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::metrics::stages::Stage;
 use dlc_types::outcome::Outcome;
+use dlc_types::part_format::{PartFormat, StagingArea};
 use dlc_types::parts::{
-    AccessFault, InspectionRequest, MarkerId, Observation, PartFormat, RunId, Sight, StagingArea,
-    TableLeaseStamp, WriterActivity, WriterStatus,
+    AccessFault, InspectionRequest, MarkerId, Observation, RunId, Sight, TableLeaseStamp,
+    WriterActivity, WriterStatus,
 };
 use dlc_types::row::Row;
 use dlc_types::source::listing::Access;

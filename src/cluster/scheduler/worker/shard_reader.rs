@@ -10,9 +10,9 @@ use crate::worker::{SHARD_BATCH_BYTES, WINDOW_MAX};
 use dlc_messages::scheduler::listing::{ListRequest, ReadId};
 use dlc_messages::scheduler::splits::{RangeSummary, ReadOrder, ReadReply, ShardRead};
 use dlc_messages::scheduler::task::Listed;
-use dlc_types::Time;
 use dlc_types::parts::IdentityKind;
 use dlc_types::source::listing::{CursorId, ListedFile, ListedPage, Locator, PAGE_SHARDS_MAX};
+use dlc_types::{Time, is_shorter};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -28,6 +28,7 @@ const REPLY_DELAY_MAX: Duration = Duration::from_millis(250);
 /// If the leader still asks for a section this long after the node has replied, the reply counts as
 /// lost, and is sent again.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
+const _: () = assert!(is_shorter(REPLY_DELAY_MAX, REPLY_TIMEOUT));
 
 #[derive(Clone, Debug)]
 struct FinishedRead {

@@ -24,6 +24,8 @@ use dlc_types::row::Row;
 /// The approximate size limit of the failed inputs in one task report, in bytes. Failures beyond it
 /// are left out, and their inputs are tried again.
 const FAILURE_BYTES_MAX: usize = FRAME_MAX / 4;
+// A report has rows and failures, and its last failure may exceed the limit.
+const _: () = assert!(RESULT_BYTES_MAX + 2 * FAILURE_BYTES_MAX < FRAME_MAX);
 
 /// What the node remembers about its running task.
 #[derive(Clone, Debug)]

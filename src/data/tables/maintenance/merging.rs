@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-use dlc_types::parts::{PartName, is_full};
+use dlc_types::part_format::is_full;
+use dlc_types::parts::PartName;
 use dlc_types::row::Row;
 
 use crate::error::WriteError;

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use dlc_types::parts::{PART_BYTES, PartName};
+use dlc_types::part_format::PART_BYTES;
+use dlc_types::parts::PartName;
 use dlc_types::row::Row;
 use rangemap::RangeSet;
 

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
+use dlc_types::parts::WRITER_PAUSE_MAX;
+
 use crate::environment::Environment;
 use crate::storage::batches::Batches;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause. After an outage, a writer must notice the recovery before the coordinator has
-/// seen another node write for 5 s, because that node would then replace the writer.
-const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// How fast a writer may access its storage. By default it uses the storage's full speed.
 #[derive(Default)]
@@ -37,7 +36,7 @@ impl Pacing {
     /// Records a transient failure, and returns the pause before the next attempt.
     pub(crate) fn record_failure(&mut self) -> Duration {
         self.concurrency = self.concurrency.map(|current| current.div_ceil(2));
-        self.pause = (2 * self.pause).clamp(FIRST_PAUSE, PAUSE_MAX);
+        self.pause = (2 * self.pause).clamp(FIRST_PAUSE, WRITER_PAUSE_MAX);
         self.pause
     }
 }

@@ -31,9 +31,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use dlc_types::failpoints::Failpoint;
-use dlc_types::parts::{DestinationFile, MissingParts, PartName, PartsSummary, RunSummary};
+use dlc_types::parts::{
+    DestinationFile, MissingParts, PartName, PartsSummary, RunSummary, WRITER_PAUSE_MAX,
+};
 use dlc_types::source::listing::ByteRange;
-use dlc_types::{Time, failpoints};
+use dlc_types::{Time, failpoints, is_shorter};
 use serde::{Deserialize, Serialize};
 
 use crate::environment::{Storage, StorageError};
@@ -47,6 +49,11 @@ use crate::storage::contents::{Contents, IfForeign, read_json, read_whole};
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// Another run may take over a table lease that it has seen unchanged for this long.
 pub(crate) const TABLE_LEASE_TIME: Duration = Duration::from_secs(30);
+// A writer keeps its table lease although several renewals fail.
+const _: () = assert!(is_shorter(
+    RENEWAL_INTERVAL.saturating_add(WRITER_PAUSE_MAX.saturating_mul(3)),
+    TABLE_LEASE_TIME
+));
 
 /// The content of a lease file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

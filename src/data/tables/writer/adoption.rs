@@ -6,7 +6,8 @@
 //! deletes the parts that are still staged, and their rows are computed again.
 
 use dlc_types::encoding::stored::Stored as _;
-use dlc_types::parts::{DestinationFile, PartFile, PartKind, PartName};
+use dlc_types::part_format::PartKind;
+use dlc_types::parts::{DestinationFile, PartFile, PartName};
 use dlc_types::row::Row;
 use dlc_types::source::listing::ByteRange;
 use dlc_types::{Blob, BlobId, Digest};

@@ -11,11 +11,12 @@ use dlc_client::jobs::{ClientView, PreparedJob};
 use dlc_client::{Client, ClientError, jobs};
 use dlc_messages::client::JobSummary;
 use dlc_messages::scheduler::writer::PartsProgress;
+use dlc_messages::timeouts::VISIBILITY_TIME;
 use dlc_os::signals::Interruptible;
 use dlc_os::terminal::notice;
-use dlc_types::JobId;
 use dlc_types::job::SinkSpec;
 use dlc_types::source::address::is_in_bucket;
+use dlc_types::{JobId, is_shorter};
 
 use super::destination::DestinationError;
 use crate::jobs::wait;
@@ -27,6 +28,7 @@ const OPENING_TIME_MAX: Duration = Duration::from_secs(8);
 /// How long `--detach` waits if the job has no writer yet. This is longer than the coordinator
 /// waits for a node to see the marker.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(15);
+const _: () = assert!(is_shorter(VISIBILITY_TIME, SEARCH_TIME_MAX));
 /// How long an interrupted command waits for its job to get a writer, before it cancels the job.
 const INTERRUPTED_SEARCH_TIME: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(20);

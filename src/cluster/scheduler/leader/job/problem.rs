@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dlc_types::failure::LoadFailure;
 use dlc_types::source::listing::Access;
-use dlc_types::{NodeId, Time};
+use dlc_types::{NodeId, Time, is_shorter};
 
 use super::ActiveJob;
 use crate::leader::nodes::{Nodes, WorkerRecord};
@@ -19,6 +19,9 @@ use crate::state::Job;
 const STALL_TIME: Duration = Duration::from_secs(20);
 /// A task that has run for this long is reported as the cause of a stalled job.
 const LONG_TASK: Duration = Duration::from_secs(10);
+const _: () = assert!(is_shorter(LONG_TASK, STALL_TIME));
+// Guarantee P19.
+const _: () = assert!(is_shorter(STALL_TIME, Duration::from_secs(30)));
 
 impl ActiveJob {
     /// Says why the job waits, or returns `None` if there is nothing to report. Failing runners, a

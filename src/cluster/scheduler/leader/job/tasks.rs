@@ -5,8 +5,9 @@ use std::time::Duration;
 use dlc_messages::scheduler::held::TASK_ROW_BYTES_MAX;
 use dlc_messages::scheduler::leases::{InputRef, LeaseUpdate};
 use dlc_messages::scheduler::{Canary, UpcomingJob};
+use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_types::failpoints::Failpoint;
-use dlc_types::{InputSet, NodeId, Time, failpoints};
+use dlc_types::{InputSet, NodeId, Time, failpoints, is_shorter};
 
 use super::{ActiveJob, Settings};
 use crate::leader::context::Context;
@@ -26,6 +27,8 @@ const PREFETCH_OBJECTS_MIN: usize = 48;
 pub(crate) const PREFETCH_INPUTS_MAX: usize = 2_048;
 /// Target upper bound of a task's duration, because another job may be waiting for the node.
 const TASK_DURATION_MAX: Duration = Duration::from_secs(1);
+// A task of the usual length is far from late.
+const _: () = assert!(is_shorter(TASK_DURATION_MAX.saturating_mul(5), TASK_DEADLINE_MIN));
 /// Maximum number of images per compute thread in a task, if the job has no batch size and other
 /// jobs are running. Small tasks keep fairness fine-grained. The tasks of a job that runs alone
 /// grow further, to amortize the idle time between them.

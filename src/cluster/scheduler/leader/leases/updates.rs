@@ -14,9 +14,10 @@ use dlc_types::{InputSet, NodeId};
 use crate::Retransmitter;
 use crate::leader::context::Context;
 use crate::leader::outbox::SchedulerOutput;
+use crate::worker::STATUS_INTERVAL;
 
 /// Retransmission interval of an update. The node's periodic report can confirm the update first.
-const RESEND_INTERVAL: Duration = Duration::from_millis(750);
+const RESEND_INTERVAL: Duration = STATUS_INTERVAL.saturating_add(Duration::from_millis(250));
 /// One update has about this many bytes of descriptions, so that it fits into a frame.
 const UPDATE_BYTES_MAX: usize = FRAME_MAX / 4;
 

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dlc_messages::scheduler::JobCommand;
-use dlc_types::{BlobId, Time};
+use dlc_messages::timeouts::DETECTION_MAX;
+use dlc_types::{BlobId, Time, is_shorter};
 
 use crate::leader::context::{Context, Holders};
 use crate::state::Job;
@@ -24,6 +25,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PART_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a page or a file of the model may have no live replica, before the job gives up.
 const FAILURE_PATIENCE: Duration = Duration::from_secs(60);
+// Lost rows are computed again only after the loss is certain, and before the job gives up.
+const _: () = assert!(is_shorter(DETECTION_MAX, PART_PATIENCE));
+const _: () = assert!(is_shorter(PART_PATIENCE, FAILURE_PATIENCE));
 
 /// The files of one job that have no live replica.
 #[derive(Clone, Debug, Default)]

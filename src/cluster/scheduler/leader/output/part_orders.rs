@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use dlc_messages::scheduler::JobCommand;
 use dlc_messages::scheduler::held::PartFailure;
-use dlc_types::parts::{PART_ROWS, is_full};
-use dlc_types::{BlobId, NodeId, Time};
+use dlc_messages::timeouts::DRAIN_TIMEOUT;
+use dlc_types::part_format::{PART_ROWS, is_full};
+use dlc_types::{BlobId, NodeId, Time, is_shorter};
 
 use super::writers::staging_area;
 use crate::Retransmitter;
@@ -37,6 +38,9 @@ const HELD_PARTS_MAX: u64 = 2;
 /// When a job is paused or a node drains, the node's last part waits for the rows of its running
 /// task, until that task is this old.
 const LAST_TASK_PATIENCE: Duration = Duration::from_secs(2);
+// A draining node has time left to write its last part.
+const _: () =
+    assert!(is_shorter(LAST_TASK_PATIENCE.saturating_add(LAST_ANSWERS_INTERVAL), DRAIN_TIMEOUT));
 /// A worker that has failed to stage a part uses SDFS for this long.
 const STAGING_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a worker's uploads may fail before its rows are dropped. The worker then gets no task

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use dlc_messages::results::ResultSummary;
 use dlc_types::outcome::RESULT_BYTES_MAX;
-use dlc_types::parts::{PART_BYTES, PART_ROWS};
+use dlc_types::part_format::{PART_BYTES, PART_ROWS};
 use dlc_types::row::Row;
 
 use super::losses::Losses;

@@ -10,28 +10,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_messages::timeouts::{INSPECTION_INTERVAL_MAX, VISIBILITY_TIME};
 use dlc_types::parts::{
     AccessFault, InspectionRequest, Landmark, MarkerId, Observation, PartsSpec, Sight,
     TableLeaseStamp,
 };
 use dlc_types::source::address::{is_below, is_in_bucket};
-use dlc_types::{JobId, NodeId, Time};
+use dlc_types::{JobId, NodeId, Time, is_shorter};
 
 use crate::Retransmitter;
 use crate::leader::outbox::{Outbox, SchedulerOutput};
 
-/// The bounds of the interval between two requests to a node, which doubles with each round. Nodes
+/// The first interval between two requests to a node, which doubles with each round. Nodes
 /// often agree only in round two, because the first node to answer has not seen the later markers.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
-const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// How long the search waits for a node that it prefers, before it takes another node.
 const PREFERENCE_TIME: Duration = Duration::from_secs(2);
-/// How late a node may see a file, as with the attribute cache of NFS. The search neither gives up
-/// nor leaves out a silent node before this time.
-const VISIBILITY_TIME: Duration = Duration::from_secs(10);
+const _: () = assert!(is_shorter(PREFERENCE_TIME, VISIBILITY_TIME));
 /// If the writer is stalled, an answer counts for this long after its request. A slower answer
 /// shows that the storage is slow for everybody.
 const FRESHNESS: Duration = Duration::from_secs(3);
+// An answer lasts until the next answer arrives.
+const _: () = assert!(is_shorter(INSPECTION_INTERVAL_MAX.saturating_mul(2), FRESHNESS));
 /// Maximum number of nodes that a message names.
 const NAMED_NODES_MAX: usize = 10;
 
@@ -156,7 +156,7 @@ impl WriterSearch {
     /// Asks all candidates for an inspection, if the next round is due.
     pub(super) fn send_requests(&mut self, now: Time, vacancy: &Vacancy, outbox: &mut Outbox) {
         if outbox.must_send(now, &mut self.round, self.interval) {
-            self.interval = (2 * self.interval).min(INTERVAL_MAX);
+            self.interval = (2 * self.interval).min(INSPECTION_INTERVAL_MAX);
             for Candidate { name, .. } in &vacancy.candidates {
                 outbox.push(SchedulerOutput::Inspect((*name).clone(), vacancy.request(now, name)));
             }

@@ -13,8 +13,11 @@ use std::time::Duration;
 
 use dlc_messages::scheduler::JobCommand;
 use dlc_messages::scheduler::writer::{InspectionReply, WriterEvent};
-use dlc_types::parts::{PartsSpec, StagingArea, WriterActivity, WriterStatus};
-use dlc_types::{BlobId, Digest, NodeId, Time};
+use dlc_types::part_format::StagingArea;
+use dlc_types::parts::{
+    PartsSpec, WRITER_PAUSE_MAX, WRITER_REPORT_INTERVAL, WriterActivity, WriterStatus,
+};
+use dlc_types::{BlobId, Digest, NodeId, Time, is_shorter};
 
 use super::writer_search::{Candidate, Finding, Vacancy, WriterSearch};
 use crate::Retransmitter;
@@ -36,6 +39,7 @@ const THROTTLED_PATIENCE: Duration = Duration::from_secs(60);
 /// How long another node must keep reaching the storage before it replaces a stalled writer. After
 /// an outage for everybody, the writer needs this time to notice that the outage is over.
 const EVIDENCE_TIME: Duration = Duration::from_secs(5);
+const _: () = assert!(is_shorter(WRITER_PAUSE_MAX, EVIDENCE_TIME));
 /// A stall that is shorter than this causes no inspections.
 const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 /// How often a new leader checks whether it knows all nodes that may write.
@@ -73,6 +77,7 @@ pub(super) struct Supervisor {
 /// How long a writer must work again to end an outage. Reports can overtake each other, so a
 /// shorter recovery may be only a late report from before the failure.
 const RECOVERY_TIME_MIN: Duration = Duration::from_secs(10);
+const _: () = assert!(is_shorter(WRITER_REPORT_INTERVAL.saturating_mul(2), RECOVERY_TIME_MIN));
 
 /// Measures how long the destination has not worked.
 ///

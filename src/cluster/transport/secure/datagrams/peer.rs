@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dlc_types::Time;
+use dlc_types::{Time, is_shorter};
 
 use super::handshake::Initiation;
 use super::random::SecretRng;
@@ -25,6 +25,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between the keepalives of a process that only receives, so that the sender does not
 /// reach [`SILENCE_TIMEOUT`].
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+const _: () = assert!(is_shorter(KEEPALIVE_INTERVAL, SILENCE_TIMEOUT));
 
 /// The local state that all peers share.
 pub(super) struct Endpoint {

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::RunId;
 use crate::job::OutputSpec;
 use crate::model::{ModelKey, ModelRecord};
+use crate::parts::RunId;
 
 /// A part is full once it has this many rows.
 pub const PART_ROWS: u64 = 100_000;

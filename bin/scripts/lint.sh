@@ -18,15 +18,17 @@ check_rust() {
     RUSTDOCFLAGS="-D warnings" "$CARGO" doc "${flags[@]}" --no-deps --document-private-items
 }
 
-# Untrusted JSON must go through src/base/types/encoding/json.rs. Clippy cannot check that, because it
-# has one list of disallowed methods for all crates.
+# Untrusted JSON must go through src/base/types/encoding/json.rs. Clippy cannot check that, because
+# it has one list of disallowed methods for all crates.
 check_json_readers() {
     # These read what dlc or the administrator has written, or into a type of a small size.
     local exempt=(
-        bin/torch_runner.rs src/clients/cli/launch/slurm/meeting.rs src/cluster/daemon/disk/data_directory.rs
-        src/inference/import/export/{cache,confinement,shipped}.rs src/inference/runners src/cluster/node/stored_refusal.rs
-        src/base/types/encoding/json.rs src/data/image/isolated.rs src/base/sandbox/lib.rs
-        src/data/datasets/shards/text_list/json.rs '*tests*'
+        bin/torch_runner.rs '*tests*'
+        src/base/{types/encoding/json,sandbox/lib}.rs
+        src/data/{image/isolated,datasets/shards/text_list/json}.rs
+        src/inference/import/export/{cache,confinement,shipped}.rs src/inference/runners
+        src/cluster/{daemon/disk/data_directory,node/stored_refusal}.rs
+        src/clients/cli/launch/slurm/meeting.rs
         # This parses only in a sandbox, which limits its memory.
         src/inference/tokenizer
     )
@@ -89,6 +91,7 @@ check_dependencies() {
 
 "$PYTHON" -B bin/scripts/check_links.py
 "$PYTHON" -B bin/scripts/check_imports.py
+"$CARGO" metadata --format-version 1 --no-deps --locked | "$PYTHON" -B bin/scripts/check_groups.py
 check_json_readers
 check_report
 check_scripts

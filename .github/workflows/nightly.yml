@@ -14,12 +14,12 @@ jobs:
       matrix:
         target:
           - test TIER=nightly
-          - python-test MINUTES=30 ARGS=tests/python/test_repeated_runs.py
-          - python-test MINUTES=30 ARGS=tests/python/readers
-          - engine-test
+          - test SUITE=reruns
+          - test SUITE=readers
+          - test SUITE=engines
           - examples
-          - model-test
-          - platform-test PARTS=nfs
+          - test SUITE=models
+          - test SUITE=platforms PARTS=nfs
           # Each night has other seeds.
           - sim SEEDS=10000 ONCE=1 FROM=${{ github.run_number }}0000
     runs-on: ubuntu-22.04

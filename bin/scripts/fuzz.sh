@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Fuzzes the decoder named by $DECODER, or all decoders, with libFuzzer. Run by `make fuzz`.
+# Fuzzes the decoder named by $DECODER, or all decoders, with libFuzzer. Run by
+# `make test SUITE=fuzz`.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
@@ -17,7 +18,8 @@ host=$(rustc -vV | sed -n 's/^host: //p')
 "$CARGO" build --release --locked --package dlc-fuzz --target "$host" --target-dir target/fuzz ||
     fail "cannot compile the fuzzer (see above)" "It requires a C++ compiler, such as g++."
 
-# Runs the fuzzer on $decoder. It limits the CPU time itself, so the timeout only catches a deadlock.
+# Runs the fuzzer on $decoder. It limits the CPU time itself, so the timeout only catches a
+# deadlock.
 fuzz() {
     DECODER=$decoder "target/fuzz/$host/release/fuzz" -timeout=600 -rss_limit_mb=2560 \
         -artifact_prefix="target/fuzz/found-$decoder-" "$@" 2>>"$log" ||

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs `make arm-test`: boots Debian's Arm kernel under QEMU, runs `init` with the programs of the Arm
-# wheel, and compares its labels with those of this machine.
+# Runs `make test SUITE=arm`: boots Debian's Arm kernel under QEMU, runs `init` with the programs of
+# the Arm wheel, and compares its labels with those of this machine.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh

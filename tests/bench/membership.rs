@@ -1,4 +1,4 @@
-//! `make bench-membership`: failure detection time (guarantee P1) on real processes, measured until
+//! `make bench SUITE=membership`: failure detection time (guarantee P1) on real processes, measured until
 //! all other members know of the failure.
 //!
 //! One node, or three neighbours on the ring, are `stopped`, or their links are `cut`

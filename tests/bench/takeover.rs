@@ -1,4 +1,4 @@
-//! `make bench-takeover`: failover time of ten jobs on seven real nodes after the coordinator or a
+//! `make bench SUITE=takeover`: failover time of ten jobs on seven real nodes after the coordinator or a
 //! worker fails.
 //!
 //! `ROUNDS` (default 12) is the number of failures of each kind. `PARTS` selects from `none`,

@@ -1,4 +1,5 @@
-//! Export on first use, with a shell script in place of Python. `make model-test` has the real one.
+//! Export on first use, with a shell script in place of Python. `make test SUITE=models` has the
+//! real one.
 //!
 //! The script talks to the tests through files, so it runs with `DLC_SANDBOX=off`.
 //! `tests/python/test_untrusted_models.py` tests the exporter's sandbox.

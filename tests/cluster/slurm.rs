@@ -1,5 +1,5 @@
-//! Imitates the tasks of a Slurm step with processes that have Slurm's environment variables. `make
-//! platform-test` uses real Slurm.
+//! Imitates the tasks of a Slurm step with processes that have Slurm's environment variables.
+//! `make test SUITE=platforms` uses real Slurm.
 
 use std::fs;
 use std::path::Path;

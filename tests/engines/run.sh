@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs the wheel beside Ray, Daft and Spark, but without torch, and tests `dlc.Predictor` in each.
-# Run by `make engine-test`. The arguments go to pytest.
+# Installs the wheel beside Ray, Daft and Spark, but without torch, and tests `dlc.Predictor` in
+# each. Run by `make test SUITE=engines`. The arguments go to pytest.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh

@@ -127,7 +127,7 @@ def test_embeddings(page):
 
 
 def test_engines(page, flowers):
-    # `make engine-test` runs these calls, each in its own engine.
+    # `make test SUITE=engines` runs these calls, each in its own engine.
     page.skip("import dlc")
     page.run_python(pyarrow=pyarrow, jpeg=flowers["daisy"][0].read_bytes())
 
@@ -180,7 +180,7 @@ def test_own_model(page, store, sample):
 
 
 def test_prompts(page):
-    # `make model-test PARTS=prompts` has real servers.
+    # `make test SUITE=models PARTS=prompts` has real servers.
     page.skip("llama-server")
     Path("photos").rename("scans")
     receipt = {"shop": "Tea House", "total": 4.5}

@@ -1,4 +1,4 @@
-//! The libFuzzer entry point. Run it with `make fuzz DECODER=image`.
+//! The libFuzzer entry point. Run it with `make test SUITE=fuzz DECODER=image`.
 //!
 //! A panic, or more time or memory than the decoder's limits, ends the run, and the input is saved.
 

@@ -1,4 +1,4 @@
-"""`make model-test`: compares dlc with transformers and timm, from the model's name to its rows.
+"""`make test SUITE=models`: compares dlc with transformers and timm, from name to rows.
 
 | part | checks |
 |---|---|
@@ -59,7 +59,7 @@ AGREEING_ARCHITECTURES_MIN = 22
 # tests/README.md names.
 DETR_MAP = 0.445
 MAP_DIFFERENCE_MAX = 0.005
-TABLE = re.compile(r"(?<=<!-- make model-test -->\n).*?(?=<!-- end -->)", re.DOTALL)
+TABLE = re.compile(r"(?<=<!-- make test SUITE=models -->\n).*?(?=<!-- end -->)", re.DOTALL)
 # What the table omits from a refusal.
 ADVICE = re.compile(r"dlc would .*?, because | for the test image .*|: see /.*|\. [A-Z].*")
 # The exporter's `sitecustomize`, which changes the exported settings in its working directory.

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs main.py with the libraries that it compares with, in an environment that borrows the
-# exporter's packages. Run by `make model-test`.
+# exporter's packages. Run by `make test SUITE=models`.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Usage: run.sh [PART...]
 #
-# Runs `make platform-test`: installs the real Slurm, Podman, Compose, Kubernetes, MinIO and
+# Runs `make test SUITE=platforms`: installs the real Slurm, Podman, Compose, Kubernetes, MinIO and
 # Prometheus, and tests the archive and the image against them. The part `nfs` boots separate
 # machines under QEMU instead. Each PART is a file test_PART.py.
 #

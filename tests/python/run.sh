@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the wheel for this machine into a new environment, and runs pytest in it. Run by
-# `make python-test` and `make test`. The arguments go to pytest.
+# `make test SUITE=python` and `make test`. The arguments go to pytest.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh

@@ -14,7 +14,7 @@ from tiny_models import write_model
 
 import dlc
 
-# `STREAMED_ROWS=500000 make python-test` makes the table 2 GB.
+# `STREAMED_ROWS=500000 make test SUITE=python` makes the table 2 GB.
 STREAMED_ROWS = int(os.environ.get("STREAMED_ROWS", 60_000))
 EMBEDDING_LENGTH = 1024
 STREAM = """

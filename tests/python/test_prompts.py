@@ -1,4 +1,4 @@
-"""Jobs with `--endpoint`, against a stand-in. `make model-test PARTS=prompts` has real servers."""
+"""Jobs with `--endpoint`, against a stand-in. `tests/models` has real servers."""
 
 import json
 import random

@@ -1,7 +1,7 @@
 """P20: a run adds and updates rows, never replaces a result because of a failure to read, and
 removes results only with `--prune`. Hypothesis changes a dataset between runs of the real `dlc`.
 
-The cases are a short fixed sample. `make python-test MINUTES=30` draws new ones for that long.
+The cases are a short fixed sample. `make test SUITE=python MINUTES=30` draws new ones.
 """
 
 import json

@@ -1,6 +1,6 @@
 """CLIP without Python: texts, zero-shot labels, the model of a table, and hostile files.
 
-`make model-test PARTS=shipped` compares whole models with transformers. The CLIP here has the
+`tests/models/shipped.py` compares whole models with transformers. The CLIP here has the
 shapes of ViT-B/32, but almost only zeros, so that its files are sparse and its results are known.
 """
 

@@ -1,4 +1,4 @@
-//! `make bench-jobs`: jobs on a cluster on this machine.
+//! `make bench SUITE=jobs`: jobs on a cluster on this machine.
 //!
 //! `PARTS` selects from:
 //!

@@ -1,4 +1,4 @@
-"""The part `embeddings` of `make bench-jobs`: a search and five labels for a million embeddings.
+"""`make bench SUITE=jobs PARTS=embeddings`: a search and five labels for a million embeddings.
 
 Usage: embedding_tables.py DIRECTORY, with the variables DLC_BIN, and optionally ROUNDS and ROWS.
 

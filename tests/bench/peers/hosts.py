@@ -23,7 +23,7 @@ HOST_NUMBERS = itertools.count(2)
 
 def create_bridge():
     if subprocess.check_output(["ip", "route"]):
-        sys.exit("error: this is not an empty network namespace: run `make bench-peers`")
+        sys.exit("error: this is not an empty network namespace: run `make bench SUITE=peers`")
     ip("link", "add", BRIDGE, "up", "type", "bridge")
 
 

@@ -1,4 +1,4 @@
-"""`make bench-pytorch`: dlc, a PyTorch loop and OpenVINO run the same hub models, in turns.
+"""`make bench SUITE=pytorch`: dlc, a PyTorch loop and OpenVINO run the same hub models, in turns.
 
 Usage: hub_models.py [PART...], with the variables DLC_BIN, and optionally ROUNDS, SIZE and FIGURES.
 """

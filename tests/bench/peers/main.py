@@ -1,4 +1,4 @@
-"""`make bench-peers`: dlc, Ray Data, Daft and a plain script, in turns. See README.md.
+"""`make bench SUITE=peers`: dlc, Ray Data, Daft and a plain script, in turns. See README.md.
 
 Usage: main.py [PART...], with the variables DLC_BIN, and optionally ROUNDS, SIZE and FIGURES.
 """

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the peers into a cached virtual environment, and runs the benchmark in a network
-# namespace of its own. `make bench-peers` runs this script: see README.md.
+# namespace of its own. `make bench SUITE=peers` runs this script: see README.md.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 . bin/scripts/common.sh

@@ -1,4 +1,4 @@
-"""The part `start` of `make bench-pytorch`: what it costs to start a model for four images.
+"""The part `start` of `make bench SUITE=pytorch`: what it costs to start a model for four images.
 
 It compares dlc, a rerun with nothing new, and a bare session of ONNX Runtime.
 """

@@ -43,7 +43,7 @@ class Workload:
 
 def require(path):
     if not path.exists():
-        sys.exit(f"error: {path} is missing: run `make data bench-peers` with internet access")
+        sys.exit(f"error: {path} is missing: run `make data` with internet access")
     return path
 
 

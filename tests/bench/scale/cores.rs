@@ -124,6 +124,6 @@ impl Cores {
 /// Returns the path of a library below the directory that cargo sets in `variable`.
 fn real_library(variable: &str, name: &str) -> PathBuf {
     let prefix = std::env::var_os(variable);
-    let prefix = prefix.unwrap_or_else(|| panic!("{variable} is not set: run `make bench-scale`"));
+    let prefix = prefix.unwrap_or_else(|| panic!("{variable} is not set: run this with `make`"));
     Path::new(&prefix).join("lib").join(name)
 }

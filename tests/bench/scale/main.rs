@@ -1,4 +1,4 @@
-//! `make bench-scale`: whether more machines are faster. It runs the real `node` and `dlc` on up to
+//! `make bench SUITE=scale`: whether more machines are faster. It runs the real `node` and `dlc` on up to
 //! 20 simulated machines.
 //!
 //! `PARTS` selects from `in-place`, `busy` and `traffic`. They are in [`parts`], and the other

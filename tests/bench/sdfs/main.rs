@@ -1,4 +1,4 @@
-//! `make bench-sdfs`: SDFS on six nodes that share this machine's disk. The baselines are plain
+//! `make bench SUITE=sdfs`: SDFS on six nodes that share this machine's disk. The baselines are plain
 //! file operations, measured in the same run.
 //!
 //! `PARTS` selects from `files` and `repair`. `ROUNDS` is the number of repetitions, of which the

@@ -1,4 +1,4 @@
-"""`Model.from_onnx` without torch. `make model-test` tries 500 functions, and more libraries."""
+"""`Model.from_onnx` without torch. `make test SUITE=models` tries 500 functions."""
 
 import io
 import json

@@ -1,7 +1,7 @@
 """P21: dlc finds the records that the format's own library finds, or says why not. Hypothesis
 writes a dataset with that library, and the real `dlc` reads it.
 
-The cases are a short fixed sample. `make python-test MINUTES=30` draws new ones for that long.
+The cases are a short fixed sample. `make test SUITE=python MINUTES=30` draws new ones.
 """
 
 import re

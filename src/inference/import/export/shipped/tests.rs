@@ -1,5 +1,5 @@
-//! Tests which checkpoints can use a shipped graph. `make model-test PARTS=shipped` compares their
-//! results with the results of the original Python libraries.
+//! Tests which checkpoints can use a shipped graph. `make test SUITE=models PARTS=shipped` compares
+//! their results with the results of the original Python libraries.
 
 use dlc_model::onnx;
 use serde_json::json;

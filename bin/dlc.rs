@@ -445,7 +445,8 @@ fn data_directories() -> Vec<PathBuf> {
     if let Ok(program) = std::env::current_exe()
         && let Some(root) = program.parent().and_then(Path::parent)
     {
-        // If machines share the archive, `dlc/start` gives all but the first a directory of this name.
+        // If machines share the archive, `dlc/start` gives all but the first a directory of this
+        // name.
         let own = root.join(format!("data-{}", dlc_transport::host_name()));
         directories.push(if own.exists() { own } else { root.join("data") });
     }

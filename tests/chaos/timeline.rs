@@ -9,7 +9,8 @@ use crate::nemesis::Kind;
 use crate::resources::RESOURCES;
 use crate::run::{ChaosRun, Events};
 
-/// Matplotlib's `tab10` with navy and olive: one color per kind of fault, and in the charts one per node.
+/// Matplotlib's `tab10` with navy and olive: one color per kind of fault, and in the charts one per
+/// node.
 const COLORS: [&str; 12] = [
     "#d62728", "#8c564b", "#ff7f0e", "#bcbd22", "#17becf", "#1f77b4", "#9467bd", "#e377c2",
     "#2ca02c", "#7f7f7f", "#000080", "#808000",

@@ -1,4 +1,4 @@
-"""`--precision half` with the real runtimes. `src/inference/predictor/precision/tests.rs` tests the limits.
+"""`--precision half` with the real runtimes. `predictor/precision/tests.rs` tests the limits.
 
 libtorch emulates bfloat16 on any processor. OpenVINO needs AVX-512, and otherwise computes in
 float32. So these tests show dlc a `/proc/cpuinfo` of their own, to test the plugin's sandbox and

@@ -4,7 +4,7 @@ Usage: detection.py cases COUNT FILE.json
        detection.py job ANNOTATIONS.json ROWS.jsonl EVALUATION.json
 
 `cases` writes random annotations and detections with the metrics of pycocotools, for a test in
-src/clients/evaluation/detection/tests.rs. They are full of ties, crowds, and areas and overlaps that
+evaluation/detection/tests.rs. They are full of ties, crowds, and areas and overlaps that
 lie on a threshold. Run that test with:
 
     cargo test --release --lib pycocotools -- --include-ignored

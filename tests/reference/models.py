@@ -3,7 +3,7 @@
 Usage: models.py OUTPUT_DIR
 
 The models come from timm, with random weights. Each is exported with both `torch.onnx` exporters
-(dynamo and TorchScript), and ResNet-18 is also quantized to int8. src/inference/runners/onnx/tests.rs
+(dynamo and TorchScript), and ResNet-18 is also quantized to int8. runners/onnx/tests.rs
 compares our logits with these. For each model, the script writes:
 
     NAME.onnx    the model, possibly with external data in NAME.onnx.data

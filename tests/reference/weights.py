@@ -3,7 +3,7 @@
 Usage: weights.py cases DIRECTORY COUNT
        weights.py fixture data/fixtures/state_dict.bin
 
-src/inference/weights/tests/reference.rs runs the first form. For each `N.bin`, the file `N.safetensors` has
+weights/tests/reference.rs runs the first form. For each `N.bin`, the file `N.safetensors` has
 the expected tensors, and `N.floats` has the floating-point tensors in float32. The files in
 `unsupported/` are valid, but are not plain weights. It needs safetensors and torch.
 """

@@ -30,7 +30,8 @@ impl Sim {
         // The slowest disks also stall after the healing, which can depose a leader (seed 796).
         let deadline = self.checker.stalled_until.max(Time(0) + HEAL_AT) + CONVERGENCE_TIME_MAX;
         // After an outage of its source, a job may retry its inputs one by one on a single slow
-        // node (seed 448). Its rows are finite, so waiting for them cannot hide a job that is stuck.
+        // node (seed 448). Its rows are finite, so waiting for them cannot hide a job that is
+        // stuck.
         let deadline = deadline.max(self.record_rows() + ROW_TIME_MAX);
         let restarted = self.restart_node_with_failing_disk();
         match restarted.or_else(|| self.find_divergence()) {
@@ -46,7 +47,8 @@ impl Sim {
         }
     }
 
-    /// Records the number of rows of all jobs, and returns when that number last reached a new high.
+    /// Records the number of rows of all jobs, and returns when that number last reached a new
+    /// high.
     fn record_rows(&mut self) -> Time {
         let processes = self.hosts.iter().filter_map(|host| host.process());
         let counts = processes

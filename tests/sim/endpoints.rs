@@ -1,7 +1,7 @@
 //! Jobs that call an endpoint, whose servers are slow, fail and return. Each paid call is counted.
 //!
-//! The tests of `dlc-endpoint` check whom the real driver blames for a failed call. This module gives
-//! the state machines what that driver reports. `job_results` checks all rows.
+//! The tests of `dlc-endpoint` check whom the real driver blames for a failed call. This module
+//! gives the state machines what that driver reports. `job_results` checks all rows.
 
 mod scenarios;
 
@@ -147,7 +147,8 @@ impl Sim {
         }
     }
 
-    /// Removes the inputs that have a call from `task`, so that they are not read, and returns them.
+    /// Removes the inputs that have a call from `task`, so that they are not read, and returns
+    /// them.
     pub fn remove_awaited_inputs(&mut self, id: HostId, task: &mut Task) -> Vec<u32> {
         let Calls { calls, .. } = self.calls_of(id);
         let Task { model, canary, inputs, .. } = task;

@@ -135,8 +135,8 @@ pub enum IfMissing {
     Create(u32),
 }
 
-/// What [`open_for_writing`] expects of a file. A new file gets as much of the variant's mode as the
-/// umask allows.
+/// What [`open_for_writing`] expects of a file. A new file gets as much of the variant's mode as
+/// the umask allows.
 #[derive(Clone, Copy)]
 pub enum Opening {
     /// The file must exist.
@@ -167,8 +167,8 @@ pub fn open_for_writing(path: &Path, opening: Opening) -> io::Result<File> {
     Ok(rustix::fs::openat(directory, name, flags, Mode::from_raw_mode(mode))?.into())
 }
 
-/// Creates the directory `path` and its missing parents, with as much of `mode` as the umask allows,
-/// and without following a link that [`resolve`] refuses.
+/// Creates the directory `path` and its missing parents, with as much of `mode` as the umask
+/// allows, and without following a link that [`resolve`] refuses.
 ///
 /// # Errors
 /// The path cannot be resolved, or a directory cannot be created.

@@ -64,7 +64,8 @@ impl TiedChild {
         let status = fs::read_to_string(directory.join("status")).unwrap_or_default();
         let kibibytes = ["RssAnon:", "RssShmem:", "VmSwap:"].map(|name| find_number(&status, name));
         let stat = fs::read_to_string(directory.join("stat")).unwrap_or_default();
-        // The fields `utime` and `stime` are the 12th and the 13th after the name: see proc_pid_stat(5).
+        // The fields `utime` and `stime` are the 12th and the 13th after the name: see
+        // proc_pid_stat(5).
         let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
         let ticks: u64 = fields.skip(11).take(2).flat_map(str::parse::<u64>).sum();
         Usage {

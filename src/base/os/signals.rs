@@ -12,8 +12,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::signal_name;
 
-/// A SIGTERM or SIGHUP that follows another within this time is no second request. `timeout` signals
-/// both its command and that command's process group.
+/// A SIGTERM or SIGHUP that follows another within this time is no second request. `timeout`
+/// signals both its command and that command's process group.
 const ECHO_TIME_MAX: Duration = Duration::from_millis(250);
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);

@@ -78,8 +78,8 @@ impl RestartBackoff {
 /// Why a node cannot run a model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LoadFailure {
-    /// The model's files could not be read, the subprocess that runs it was killed, or the server of
-    /// its endpoint is away. A retry may succeed.
+    /// The model's files could not be read, the subprocess that runs it was killed, or the server
+    /// of its endpoint is away. A retry may succeed.
     Unavailable(String),
     /// The model was rejected, and a retry will probably fail too.
     Refused(String),

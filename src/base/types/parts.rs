@@ -210,8 +210,8 @@ pub struct RunSummary {
     /// The parts that the manifest had listed, and that were missing.
     #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
     pub missing_parts: MissingParts,
-    /// The first [`NAMES_MAX`](RunSummary::NAMES_MAX) files or shards that were not computed for the
-    /// reason [`CHANGED_INPUT`]. `stale` counts their results.
+    /// The first [`NAMES_MAX`](RunSummary::NAMES_MAX) files or shards that were not computed for
+    /// the reason [`CHANGED_INPUT`]. `stale` counts their results.
     #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
     pub changed: Vec<String>,
     /// Why `--prune` has removed nothing, as a phrase that can follow "because".

@@ -83,8 +83,8 @@ impl EmbeddingTable {
         Ok(table)
     }
 
-    /// Refuses an output `path` that would replace the table, would keep its job from continuing it,
-    /// or would become the true labels of its dataset.
+    /// Refuses an output `path` that would replace the table, would keep its job from continuing
+    /// it, or would become the true labels of its dataset.
     pub(crate) fn check_output(&self, path: &str) -> Result<(), CommandError> {
         let real = |path: &Path| path.canonicalize().ok();
         let file = Path::new(path);

@@ -1,7 +1,7 @@
 //! The commands `train [MODEL]`, `models`, `models show` and `models remove`.
 //!
-//! Without a DATASET, `train` trains nothing: it publishes weights that are trained already, and has
-//! every node load them.
+//! Without a DATASET, `train` trains nothing: it publishes weights that are trained already, and
+//! has every node load them.
 
 pub(crate) mod train;
 

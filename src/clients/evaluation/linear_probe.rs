@@ -38,7 +38,8 @@ pub struct Validation {
     pub(crate) leaked: u64,
     /// The images that have a copy with another label. The copies of an image follow each other.
     pub conflicts: Vec<Conflict>,
-    /// The other images of all splits whose labels are probably wrong, most confident prediction first.
+    /// The other images of all splits whose labels are probably wrong, most confident prediction
+    /// first.
     pub suspects: Vec<Mistake>,
     /// The other misclassified images, in the same order.
     pub(crate) other_mistakes: Vec<Mistake>,

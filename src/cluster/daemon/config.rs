@@ -104,14 +104,16 @@ pub struct NodeArguments {
     /// Do not repeat the start-up text, because the node has restarted itself after `leave`
     #[arg(long, hide = true)]
     pub after_leave: bool,
-    /// Number of inference threads, capped at the number of cores [default: all cores, if memory allows]
+    /// Number of inference threads, capped at the number of cores [default: all cores, if memory
+    /// allows]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = threads)]
     #[arg(env = "DLC_THREADS")]
     pub(crate) threads: Option<usize>,
     /// Compute at nice 19, so that other programs on this machine come first
     #[arg(long, env = "DLC_LOW_PRIORITY", value_parser = BoolishValueParser::new())]
     pub(crate) low_priority: bool,
-    /// Device for inference: cpu, cuda (all visible GPUs), cuda:N, webgpu, or auto (cuda if it works)
+    /// Device for inference: cpu, cuda (all visible GPUs), cuda:N, webgpu, or auto (cuda if it
+    /// works)
     #[arg(long, default_value = "auto", env = "DLC_DEVICE")]
     pub device: Device,
     /// Directory of the models that `train` publishes, each a NAME.toml and its weights. If there
@@ -121,10 +123,10 @@ pub struct NodeArguments {
     /// Address of the dashboard, or `off` [default: 127.0.0.1:6080 or the next free port]
     #[arg(long, value_name = "HOST:PORT", env = "DLC_HTTP")]
     pub http: Option<HttpOption>,
-    /// Directory or s3://BUCKET/PREFIX whose images may be read in place, or the start of the http(s)
-    /// URLs that lists may name. 'https://*' and 'http://*' allow all public addresses. A directory
-    /// must have the same path on all machines that share it. May be repeated
-    /// [env: DLC_SHARE, comma-separated]
+    /// Directory or s3://BUCKET/PREFIX whose images may be read in place, or the start of the
+    /// http(s) URLs that lists may name. 'https://*' and 'http://*' allow all public addresses. A
+    /// directory must have the same path on all machines that share it. May be repeated [env:
+    /// DLC_SHARE, comma-separated]
     #[arg(long, value_name = "DIR|S3|URL")]
     pub(crate) share: Vec<PathBuf>,
     /// Directory or s3://BUCKET/PREFIX below which jobs may write Parquet parts. May be repeated
@@ -208,8 +210,8 @@ impl NodeArguments {
     }
 
     /// Returns the locations that the node may read and write, from `--share` and `--writable`, or
-    /// else from `DLC_SHARE` and `DLC_WRITABLE`, and the servers that it may call. Waits up to a second
-    /// for directories that hang.
+    /// else from `DLC_SHARE` and `DLC_WRITABLE`, and the servers that it may call. Waits up to a
+    /// second for directories that hang.
     ///
     /// # Errors
     ///
@@ -355,8 +357,8 @@ pub struct IntroducerArguments {
     pub key: KeyArgument,
 }
 
-/// The locations that a node may read (`--share`) and write (`--writable`) for jobs, and the servers
-/// that it may call (`--endpoint`).
+/// The locations that a node may read (`--share`) and write (`--writable`) for jobs, and the
+/// servers that it may call (`--endpoint`).
 #[derive(Default)]
 pub struct Grants {
     pub(crate) shares: Shares,

@@ -1,9 +1,9 @@
 //! The batch inference scheduler: decides which node computes which inputs of which job.
 //!
 //! The log records a job's inputs in [splits](dlc_messages::scheduler::splits). The leader
-//! [leases](dlc_messages::scheduler::leases) them to the nodes, which read ahead by themselves. A task tells a
-//! node to compute the next inputs of its lease. So a lease is the unit of ownership, and a task is
-//! the unit of fairness. The glossary in `src/README.md` defines these terms.
+//! [leases](dlc_messages::scheduler::leases) them to the nodes, which read ahead by themselves. A
+//! task tells a node to compute the next inputs of its lease. So a lease is the unit of ownership,
+//! and a task is the unit of fairness. `src/GLOSSARY.md` defines these terms.
 //!
 //! | module | runs on | has |
 //! |---|---|---|
@@ -13,6 +13,29 @@
 //!
 //! This crate does no I/O, and rows are opaque bytes to it. The scripts in `tests/scripts` show
 //! each message of typical jobs and failures.
+//!
+//! # Terms
+//!
+//! - *Virtual time*: The number of a job's queries, divided by the job's weight (stride
+//!   scheduling). The job with the lowest virtual time gets the next task.
+//! - *Standing*: Whether a job could start a task on no node, on some nodes, or on all. In the last
+//!   case it is *competing*, and the fairness bound holds for it.
+//! - *Reader*: A node that can run a job and read its source.
+//! - *Shard batch*: Consecutive small shards that one node reads together.
+//! - *Spare input*: A leased input that its owner has not read yet. Another node can take it at no
+//!   cost.
+//! - *Straggler*: A task that takes longer than expected at the end of a job. An idle node computes
+//!   its inputs too.
+//! - *Late*: A task is late once it has missed its deadline. Its node loses all leases.
+//! - *Suspect*: An input that may have crashed or hung a node. Its next owner decodes it in a
+//!   subprocess.
+//! - *Source probe*: A small task with a canary, for a node that could read nothing.
+//! - *Load wait*: The time in which a node takes no task, because it loads the model of a running
+//!   job.
+//! - *Trial*: A load of a model that a client has asked for.
+//! - *Settled row*: A row for which no model has run, because the listing knows the outcome or the
+//!   input is unreadable. The coordinator stores it itself.
+//! - *Reconcile*: To compare the state of a job with its goal, and to start what is missing.
 //!
 //! # Invariants
 //!

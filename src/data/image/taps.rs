@@ -1,5 +1,5 @@
-//! The weights of the resampling filters. They are used where `fast_image_resize` lacks a filter, or
-//! does not match the original library closely enough.
+//! The weights of the resampling filters. They are used where `fast_image_resize` lacks a filter,
+//! or does not match the original library closely enough.
 //!
 //! The formulas keep the order of operations and the precision of Pillow, OpenCV and PyTorch,
 //! because rounding decides which pixel is the nearest one. Pixels beyond an edge repeat the edge.

@@ -201,8 +201,8 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
-    /// Records in the metadata of a Parquet file the options that its columns do not show, if the job
-    /// has them: `threshold`, the JSON list `classes`, and the name of the selected `output`.
+    /// Records in the metadata of a Parquet file the options that its columns do not show, if the
+    /// job has them: `threshold`, the JSON list `classes`, and the name of the selected `output`.
     /// `kept_embedding` says that the column `embedding` is the dataset's, and not the model's.
     pub fn record_options(&mut self, output: &OutputSpec) {
         let Encoder::Parquet(encoder) = &mut self.encoder else { return };

@@ -154,9 +154,9 @@ impl Shares {
         self.read_entry(address, None)
     }
 
-    /// Reads like [`Shares::read_address`], and checks that a file still has the `version` with which
-    /// it was listed. This node may have an older copy than the node that has read the list. All
-    /// nodes see the same bucket and the same web server, so those need no check.
+    /// Reads like [`Shares::read_address`], and checks that a file still has the `version` with
+    /// which it was listed. This node may have an older copy than the node that has read the list.
+    /// All nodes see the same bucket and the same web server, so those need no check.
     ///
     /// # Errors
     /// The address is not shared, cannot be read, or has another version.

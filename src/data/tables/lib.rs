@@ -16,6 +16,18 @@
 //! `EPOCH` is the epoch of a table lease, and `TAG` is a hash of the settings of the table's first
 //! run.
 //!
+//! # Terms
+//!
+//! - *Version*: A part that is rewritten gets a new version under a new name, which *supersedes*
+//!   the old file.
+//! - *Table manifest*: `_manifest.json`, which says that a table is complete, and what it is. This
+//!   crate knows no other manifest.
+//! - *Unread row*: The error row of an input or a path that a run could not read. It never replaces
+//!   a result.
+//! - *Stale*: A result is stale if it stays because the run could not read its input, or may not
+//!   replace it.
+//! - *Verdict*: The answer of a lookup for one input: whether it must be computed again.
+//!
 //! # No result is lost (guarantee P20 in `bin/docs/reference/guarantees.md`)
 //!
 //! A run adds and updates rows, never replaces a result because of a failure to read, and removes

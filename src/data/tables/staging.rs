@@ -47,7 +47,8 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Begins to stage the `content` of the part to which the coordinator has given this `id` and `name`.
+    /// Begins to stage the `content` of the part to which the coordinator has given this `id` and
+    /// `name`.
     ///
     /// # Panics
     /// If `content` is not a result of [`encode_part`](crate::part::encode_part).

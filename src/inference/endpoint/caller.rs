@@ -95,8 +95,8 @@ impl Endpoints {
     /// Loads the `model` of a job, whose `weights` are a [`Prompt`].
     ///
     /// # Errors
-    /// This node lacks the prompt's endpoint, or earlier calls have shown that its server is away or
-    /// refuses the job.
+    /// This node lacks the prompt's endpoint, or earlier calls have shown that its server is away
+    /// or refuses the job.
     pub fn open(&self, model: &ModelKey, weights: &[u8]) -> Result<Caller, LoadFailure> {
         let prompt: Prompt = json::parse(weights, JsonKind::Message)
             .map_err(|error| LoadFailure::Refused(format!("its prompt is malformed: {error}")))?;
@@ -144,8 +144,8 @@ impl Caller {
         self.endpoint.update(|queue, now| queue.add(now, &self.model, &self.request, input, image));
     }
 
-    /// Takes the answers that have arrived for the `inputs` of a task. If the task `is_closing`, the
-    /// calls that are not in flight are given up.
+    /// Takes the answers that have arrived for the `inputs` of a task. If the task `is_closing`,
+    /// the calls that are not in flight are given up.
     pub fn collect(&self, inputs: &[u32], is_closing: bool) -> Collected {
         let Caller { endpoint, model, request } = self;
         endpoint.update(|queue, now| queue.collect(now, model, request, inputs, is_closing))

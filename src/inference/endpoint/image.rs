@@ -33,7 +33,8 @@ pub struct Image {
 }
 
 impl Image {
-    /// Encodes `pixels`, which the decoder has prepared for the model of a [`Prompt`](crate::Prompt).
+    /// Encodes `pixels`, which the decoder has prepared for the model of a
+    /// [`Prompt`](crate::Prompt).
     pub fn new(pixels: &InputImage, metadata: Option<Value>, warning: Option<String>) -> Image {
         Image { encoded: encode(pixels), metadata, warning }
     }
@@ -58,8 +59,8 @@ pub(crate) fn input_spec(side: u32) -> InputSpec {
     }
 }
 
-/// Returns a color gradient, as a JPEG in Base64. If a server answers for this *test image*, but not
-/// for another image, then that image is at fault.
+/// Returns a color gradient, as a JPEG in Base64. If a server answers for this *test image*, but
+/// not for another image, then that image is at fault.
 pub(crate) fn test_image(side_max: u32) -> Arc<str> {
     let side = TEST_SIDE.min(side_max);
     let mut bytes = Vec::new();

@@ -134,8 +134,8 @@ impl Queue {
         }
     }
 
-    /// Takes the answers for the `inputs` of a task. If the task `is_closing`, the calls that are not
-    /// in flight are given up.
+    /// Takes the answers for the `inputs` of a task. If the task `is_closing`, the calls that are
+    /// not in flight are given up.
     pub(crate) fn collect(
         &mut self,
         now: Instant,

@@ -136,7 +136,8 @@ impl Response<'_> {
             }
             400..500 => FailureKind::Rejected,
             200..300 => {
-                // What is not even JSON, such as a web page, comes from a wrong URL or from a proxy.
+                // What is not even JSON, such as a web page, comes from a wrong URL or from a
+                // proxy.
                 let kind =
                     if body.is_null() { FailureKind::NotFound } else { FailureKind::Internal };
                 return Reply::failed(kind, format!("sends no answer, but: {message}"));

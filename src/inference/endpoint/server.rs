@@ -206,8 +206,8 @@ impl Server {
         Ok(reply)
     }
 
-    /// Removes the key from `text`. A server may have shortened or escaped it, so each word that has a
-    /// piece of the key is removed too.
+    /// Removes the key from `text`. A server may have shortened or escaped it, so each word that
+    /// has a piece of the key is removed too.
     fn redact(&self, text: &str) -> String {
         let Some(Key(key)) = &self.key else { return text.into() };
         let has_piece = |word: &str| {

@@ -1,9 +1,10 @@
 //! Turns a checkpoint into an ONNX model on its first use. If no shipped graph fits the checkpoint,
 //! it is exported, and the export is verified.
 //!
-//! The exporter itself is the Python package in `src/inference/import/python/dlc_export`. It runs in a sandbox on a
-//! local directory, measures the preprocessing, and describes the model. `dlc.Model` runs the same
-//! package in the user's interpreter. The result is `NAME.onnx` with its verified manifest
+//! The exporter itself is the Python package in `src/inference/import/python/dlc_export`. It runs
+//! in a sandbox on a local directory, measures the preprocessing, and describes the model.
+//! `dlc.Model` runs the same package in the user's interpreter. The result is `NAME.onnx` with its
+//! verified manifest
 //! `NAME.toml`.
 //!
 //! | module | purpose |

@@ -68,8 +68,8 @@ pub fn digest_of_first(manifest: &Manifest, weights: Digest) -> String {
     digest_of(&aspects)
 }
 
-/// Returns the aspects that determine the embeddings of a model, which its labels and its linear head
-/// do not. `weights` is as for [`of_model`].
+/// Returns the aspects that determine the embeddings of a model, which its labels and its linear
+/// head do not. `weights` is as for [`of_model`].
 pub fn of_embeddings(manifest: &Manifest, weights: Digest) -> BTreeMap<String, String> {
     let mut aspects = of_model(manifest, weights).aspects;
     aspects.retain(|name, _| name != "labels" && name != "head");

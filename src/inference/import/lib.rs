@@ -27,6 +27,11 @@
 //! | `conflict` | words the refusal of sources that contradict each other |
 //! | `directory`, `file_names` | find and read the files of an untrusted model |
 //! | `copies` | keeps dlc's own copy of a user's ONNX file |
+//!
+//! # Terms
+//!
+//! - *Shipped graph*: The ONNX graph of a popular model, without weights, that is compiled into
+//!   dlc. Such a model needs no exporter.
 
 mod commits;
 mod conflict;

@@ -128,8 +128,8 @@ pub fn start_threads() {
 ///
 /// Each file is given as a function that reads it on a decoding thread. `on_done` must not block.
 /// It gets one result per file, in order: the read error, or a [`Decoded`]. A decoding failure is
-/// [`InputFailure::Undecodable`] if the file is certainly at fault, [`InputFailure::Unavailable`] if this
-/// machine lacks its decoder, and otherwise [`InputFailure::Error`].
+/// [`InputFailure::Undecodable`] if the file is certainly at fault, [`InputFailure::Unavailable`]
+/// if this machine lacks its decoder, and otherwise [`InputFailure::Error`].
 pub fn spawn<E: Send + 'static>(
     files: impl IntoIterator<Item = (impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static, DecodeSpec)>,
     on_done: impl FnOnce(Vec<Result<Decoded, E>>) + Send + 'static,

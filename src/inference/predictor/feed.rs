@@ -52,8 +52,8 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Creates an open feed. `drained` needs a capacity of 1, and gets a message whenever the feed may
-    /// have [room](Feed::room) again.
+    /// Creates an open feed. `drained` needs a capacity of 1, and gets a message whenever the feed
+    /// may have [room](Feed::room) again.
     pub fn new(batch_size: usize, drained: Sender<()>) -> Feed {
         let opened = Instant::now();
         Feed { batch_size, opened, state: Mutex::default(), has_batch: Condvar::new(), drained }

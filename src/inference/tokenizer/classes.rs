@@ -1,7 +1,8 @@
 //! The tokenizer classes of transformers that dlc reproduces.
 //!
 //! Since transformers 5, a class has its own *rules*: the steps that normalize a text and split it
-//! into words. It takes only the vocabulary from `tokenizer.json`, although that file has rules too.
+//! into words. It takes only the vocabulary from `tokenizer.json`, although that file has rules
+//! too.
 
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! The sandbox process in which a tokenizer runs, and the request to it.
 //!
-//! A request is one line with a [`Header`] as JSON, and then the contents of the files. The response
-//! is a JSON list with the token ids of each text.
+//! A request is one line with a [`Header`] as JSON, and then the contents of the files. The
+//! response is a JSON list with the token ids of each text.
 
 use std::io;
 use std::time::Duration;

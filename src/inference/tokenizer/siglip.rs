@@ -1,7 +1,7 @@
 //! Reproduces `SiglipTokenizer` of transformers, which reads `spiece.model`.
 //!
-//! SigLIP's `tokenizer.json` cannot stand in for that file. `save_pretrained` does not write it, and
-//! it gives other tokens for 9 % of the texts of `tests/reference/texts.py`.
+//! SigLIP's `tokenizer.json` cannot stand in for that file. `save_pretrained` does not write it,
+//! and it gives other tokens for 9 % of the texts of `tests/reference/texts.py`.
 
 use serde_json::Map;
 

@@ -1,6 +1,6 @@
 //! The inspections of the destination, and scenarios in which a node lacks the shared mount. Such a
-//! node must never become the writer, and must leave nothing on its own disk. If only the other nodes
-//! could tell that it is wrong, the job is refused.
+//! node must never become the writer, and must leave nothing on its own disk. If only the other
+//! nodes could tell that it is wrong, the job is refused.
 
 use std::time::Duration;
 

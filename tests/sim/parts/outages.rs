@@ -1,5 +1,5 @@
-//! Every wait for the destination ends (guarantee P19): at once if no repair can help, and otherwise
-//! after an hour. The table keeps its parts, and gets no pile of lease files.
+//! Every wait for the destination ends (guarantee P19): at once if no repair can help, and
+//! otherwise after an hour. The table keeps its parts, and gets no pile of lease files.
 
 use std::time::Duration;
 

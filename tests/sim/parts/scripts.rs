@@ -1,5 +1,5 @@
-//! Runs the [`goldenscript`] files in `src/data/tables/scripts`, which show each change to the files of a
-//! table. [`Command`] describes their commands.
+//! Runs the [`goldenscript`] files in `src/data/tables/scripts`, which show each change to the
+//! files of a table. [`Command`] describes their commands.
 //!
 //! `UPDATE_GOLDENFILES=1 cargo test --release --test sim scripts` writes their output anew.
 

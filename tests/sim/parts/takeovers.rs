@@ -203,7 +203,8 @@ fn a_late_deletion_loses_no_row_after_the_user_has_deleted_the_new_version() {
     }
 }
 
-/// A writer that prunes a whole part is paused at each step in turn, and the next run needs that part.
+/// A writer that prunes a whole part is paused at each step in turn, and the next run needs that
+/// part.
 #[test]
 fn a_late_pruning_loses_no_row_after_the_images_have_returned() {
     let earlier = MemoryStorage::default();

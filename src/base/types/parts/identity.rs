@@ -137,8 +137,8 @@ impl Identity {
         Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
     }
 
-    /// Returns the `content` of a list's entry. Returns `None` if that is unknown, and for any other
-    /// kind of input.
+    /// Returns the `content` of a list's entry. Returns `None` if that is unknown, and for any
+    /// other kind of input.
     pub fn version_of_entry(&self) -> Option<u64> {
         let is_known = self.kind == IdentityKind::Entry && self.content != Identity::UNKNOWN;
         is_known.then_some(self.content)
@@ -149,8 +149,8 @@ impl Identity {
         hash(&())
     }
 
-    /// Sets the `revision` of a list's entry that is a URL. The text of the URL is left out, because
-    /// a new signature must not count as a change.
+    /// Sets the `revision` of a list's entry that is a URL. The text of the URL is left out,
+    /// because a new signature must not count as a change.
     pub fn with_url_revision(self, truth: Option<&str>) -> Identity {
         Identity { revision: hash(&(truth, self.kept_hash())), ..self }
     }

@@ -114,7 +114,8 @@ impl DestinationFile {
     /// The name prefix of [`DestinationFile::Marker`].
     pub const MARKER_PREFIX: &str = ".dlc-marker-";
 
-    /// Parses the name of a file in a destination. Returns `None` if dlc never writes a file with this name.
+    /// Parses the name of a file in a destination. Returns `None` if dlc never writes a file with
+    /// this name.
     pub fn parse(name: &str) -> Option<DestinationFile> {
         if !name.starts_with('_') && !name.starts_with("part-") {
             return None;
@@ -148,8 +149,9 @@ impl fmt::Display for PartName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "part-{:05}-{:05}-{:016x}", self.epoch, self.sequence, self.tag.0)?;
         if let Some(PartVersion { epoch, count }) = self.version {
-            // An underscore sorts after a dot, so each version sorts after the file that it replaces.
-            // A listing of a bucket thus finds the new file if the old file is already deleted.
+            // An underscore sorts after a dot, so each version sorts after the file that it
+            // replaces. A listing of a bucket thus finds the new file if the old file is already
+            // deleted.
             write!(f, "_{epoch:05}_{count:05}")?;
         }
         f.write_str(".parquet")

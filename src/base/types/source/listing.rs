@@ -230,7 +230,8 @@ pub struct ListedFile {
     pub kept: Option<RowBytes>,
     /// The identity by which later runs recognize the input, if the job has `--out DIR/`.
     pub identity: Option<Identity>,
-    /// A flag of release 0.4, which keeps the layout and the digests of its pages. Nothing reads it.
+    /// A flag of release 0.4, which keeps the layout and the digests of its pages. Nothing reads
+    /// it.
     pub retired: bool,
 }
 

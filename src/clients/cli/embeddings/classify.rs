@@ -43,7 +43,8 @@ pub(crate) fn is_requested(
         let _watch = progress::watch(dataset.as_ref());
         SavedTable::has_embeddings(dataset)
     };
-    // Perhaps only the nodes can reach a bucket, so it is examined last, and only for a linear head.
+    // Perhaps only the nodes can reach a bucket, so it is examined last, and only for a linear
+    // head.
     if column.is_some()
         || arguments.prompt.is_given()
         || !is_in_bucket(dataset) && !has_embeddings()

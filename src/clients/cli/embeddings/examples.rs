@@ -40,8 +40,8 @@ impl EmbeddingTable {
         Ok(Backbone::new(client, name, found)?)
     }
 
-    /// Returns the results that have a true label, in the table itself or else in `dataset`. Adds the
-    /// classes of the error rows to `expected`, the classes that must have examples.
+    /// Returns the results that have a true label, in the table itself or else in `dataset`. Adds
+    /// the classes of the error rows to `expected`, the classes that must have examples.
     ///
     /// # Errors
     /// The table is unreadable, no row has a true label, or a row has several.
@@ -116,7 +116,8 @@ impl EmbeddingTable {
         }
     }
 
-    /// Renders the report of the linear probe `name`, with the images of `dataset` if that is given.
+    /// Renders the report of the linear probe `name`, with the images of `dataset` if that is
+    /// given.
     pub(crate) fn render_probe(
         &self,
         name: &ModelName,

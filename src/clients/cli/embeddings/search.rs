@@ -112,7 +112,8 @@ impl SearchArguments {
 
 /// Embeds `text` with `model`, or else with the model that `table` records.
 fn embed(table: &str, model: Option<&str>, text: &str) -> Result<Vec<f32>, CommandError> {
-    // SigLIP 2 was trained on lower case. The tokenizers of CLIP and SigLIP convert a text themselves.
+    // SigLIP 2 was trained on lower case. The tokenizers of CLIP and SigLIP convert a text
+    // themselves.
     let texts = [text.to_lowercase()];
     let mut embeddings = match model {
         Some(model) => embed_text::embed_for_model(model, &texts)?,

@@ -445,8 +445,8 @@ fn wait_and_write(
     finish_file(written, ended.stats.errors, text, json, caller)
 }
 
-/// Ends a command that has `written` a single table with this number of error rows. `text` and `json`
-/// are its summary.
+/// Ends a command that has `written` a single table with this number of error rows. `text` and
+/// `json` are its summary.
 pub(crate) fn finish_file(
     written: WrittenTable,
     errors: u64,

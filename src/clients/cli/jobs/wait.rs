@@ -220,7 +220,8 @@ pub(crate) fn cancel(client: &mut Client, job: JobId) {
 /// Stops `job` from sending further calls, and waits a bounded time for the calls in flight. Errors
 /// are ignored, because the caller goes on with the rows that exist.
 pub(crate) fn await_calls(client: &mut Client, job: JobId) {
-    /// Kubernetes and Slurm kill a process 30 s after SIGTERM, and the rows must be written by then.
+    /// Kubernetes and Slurm kill a process 30 s after SIGTERM, and the rows must be written by
+    /// then.
     const TIME_MAX: Duration = Duration::from_secs(22);
     const _: () = assert!(is_shorter(DRAIN_TIMEOUT, TIME_MAX) && is_shorter(TIME_MAX, KILL_GRACE));
     const POLL_PERIOD: Duration = Duration::from_millis(50);

@@ -70,8 +70,8 @@ const OWNER_FILE: &str = "owner";
 const STDERR_FILE: &str = "stderr";
 /// How long the node of a killed command may take to store its rows, and to exit.
 const ORPHAN_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long the command waits for its node's address, and for a connection. A busy machine may need many times
-/// the usual fraction of a second.
+/// How long the command waits for its node's address, and for a connection. A busy machine may need
+/// many times the usual fraction of a second.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
 /// How often the command looks whether its node has exited, or its directory can be removed.
 const EXIT_POLLS: usize = 40;
@@ -240,8 +240,8 @@ impl TemporaryNode {
         served: &command::Command,
     ) -> Result<(TemporaryNode, Client), TemporaryNodeError> {
         let parent = std::env::temp_dir();
-        // The node of a killed command may still be writing to the same table, and would refuse this
-        // command.
+        // The node of a killed command may still be writing to the same table, and would refuse
+        // this command.
         let patience =
             if served.destination().is_some() { ORPHAN_TIME_MAX } else { Duration::ZERO };
         remove_abandoned(&parent, patience);
@@ -283,7 +283,8 @@ impl TemporaryNode {
         Ok((node, client))
     }
 
-    /// Returns why the node has not formed its cluster, after a request that has failed with `error`.
+    /// Returns why the node has not formed its cluster, after a request that has failed with
+    /// `error`.
     fn explain_failure(&mut self, error: CommandError, waited: Duration) -> TemporaryNodeError {
         if self.exits_soon() {
             return TemporaryNodeError::Exited(read_reason(&self.directory.log));
@@ -474,8 +475,8 @@ fn has_prefix(path: &Path) -> bool {
         .is_some_and(|name| name.as_encoded_bytes().starts_with(DIRECTORY_PREFIX.as_bytes()))
 }
 
-/// Removes the directories of this user's killed commands. If such a command's node still runs, this
-/// waits for its end, but no longer than `patience`.
+/// Removes the directories of this user's killed commands. If such a command's node still runs,
+/// this waits for its end, but no longer than `patience`.
 fn remove_abandoned(parent: &Path, patience: Duration) {
     let deadline = Instant::now() + patience;
     let paths = fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path());

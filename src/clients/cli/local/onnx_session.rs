@@ -1,8 +1,8 @@
 //! `dlc onnx-session`: the hidden command behind Python's `dlc.Model.from_onnx`.
 //!
 //! Python neither reads nor runs a stranger's ONNX file. This command reads it as `infer` would,
-//! and runs it in a [`RawRunner`], which is a sandboxed process. `src/clients/python/dlc/_onnx_session.py`
-//! is the other end of its standard input and output.
+//! and runs it in a [`RawRunner`], which is a sandboxed process.
+//! `src/clients/python/dlc/_onnx_session.py` is the other end of its standard input and output.
 //!
 //! The first response is the model's signature: its inputs and outputs, as JSON. Each request is
 //! then a frame with the inputs of one pass. A response is two frames: the text of an error, which

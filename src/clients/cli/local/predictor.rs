@@ -6,8 +6,8 @@
 //! | `dlc models pack` | the driver, once | resolves and tries a model, and writes it with its options to one file |
 //! | `dlc predict` | each worker | receives that file, and then turns batches of images into rows |
 //!
-//! Python does not look into the file. `src/clients/python/dlc/_subprocess.py` is the other end of the
-//! socket over which `dlc predict` receives its requests.
+//! Python does not look into the file. `src/clients/python/dlc/_subprocess.py` is the other end of
+//! the socket over which `dlc predict` receives its requests.
 
 mod pack;
 mod package;

@@ -45,7 +45,8 @@ use crate::{Caller, CommandError, CommandOutput, NodeKind, command_output, files
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 #[group(requires = "dataset")]
 pub struct ProbeOptions {
-    /// The model whose embeddings the probe classifies [default: facebook/dinov2-small, or a table's]
+    /// The model whose embeddings the probe classifies [default: facebook/dinov2-small, or a
+    /// table's]
     #[arg(long, value_name = "BACKBONE")]
     model: Option<String>,
     /// Also write a page that shows the suspected label errors

@@ -74,8 +74,8 @@ impl Times {
     }
 }
 
-/// Returns a phrase such as ", 31 M input and 2.4 M output tokens", if the server of a job's endpoint
-/// has counted any. Otherwise returns an empty string.
+/// Returns a phrase such as ", 31 M input and 2.4 M output tokens", if the server of a job's
+/// endpoint has counted any. Otherwise returns an empty string.
 pub(crate) fn describe_tokens(JobSummary { usage, .. }: &JobSummary) -> String {
     if usage.input_tokens == 0 && usage.output_tokens == 0 {
         return String::new();

@@ -305,8 +305,8 @@ pub(crate) struct WrittenTable {
 }
 
 impl WrittenTable {
-    /// Returns the path to show to the user. When the Python package runs the command, the path is a
-    /// temporary file that means nothing to them.
+    /// Returns the path to show to the user. When the Python package runs the command, the path is
+    /// a temporary file that means nothing to them.
     pub(crate) fn shown_path(&self) -> Option<&str> {
         self.path.as_deref().filter(|_| !parent::is_program())
     }

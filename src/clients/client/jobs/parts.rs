@@ -196,7 +196,8 @@ impl Parts {
     }
 }
 
-/// Decodes in this process the part at `path`, which is in a destination or in SDFS, and belongs to a job with this
+/// Decodes in this process the part at `path`, which is in a destination or in SDFS, and belongs to
+/// a job with this
 /// `output`.
 pub(super) fn decode(
     path: &str,

@@ -51,8 +51,8 @@ pub fn arithmetic_by_node(summary: &JobSummary) -> BTreeMap<&NodeId, Arithmetic>
 
 /// Adds `precision`, `arithmetic`, `arithmetic_reasons`, `stages`, `limited_by`, `held_back_by` and
 /// `nodes` to the JSON object of a job. A job with the extra models of `--also` also gets `models`, with the
-/// seconds of inference for each column. A job with an endpoint gets `input_tokens`, `output_tokens`
-/// and `lost_calls`.
+/// seconds of inference for each column. A job with an endpoint gets `input_tokens`,
+/// `output_tokens` and `lost_calls`.
 pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     let JobSummary { info, stages, choices, .. } = summary;
     let output = &info.output;

@@ -105,8 +105,8 @@ impl TableModel {
         Ok(aspects == identity::of_embeddings(&manifest, model.weights.blob.digest))
     }
 
-    /// Returns the table's model if it is published with the weights of `probe`, or is a linear probe
-    /// or built in. This downloads nothing that a stranger's table names.
+    /// Returns the table's model if it is published with the weights of `probe`, or is a linear
+    /// probe or built in. This downloads nothing that a stranger's table names.
     fn find_known(
         &self,
         client: &mut Client,

@@ -26,8 +26,8 @@ struct HitsReport<'a> {
     figures: Vec<Figure>,
 }
 
-/// Renders the `hits` of `query`, which are sorted with the best first. The title names the model and
-/// the dataset of `summary`.
+/// Renders the `hits` of `query`, which are sorted with the best first. The title names the model
+/// and the dataset of `summary`.
 pub fn render_hits(
     images: &mut impl Thumbnails,
     summary: &RowsSummary,

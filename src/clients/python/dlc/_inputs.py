@@ -35,7 +35,7 @@ from ._tables import check_columns, check_image_type, find_column, find_images_i
 if TYPE_CHECKING:
     import pyarrow as pa
 
-# The formats of src/data/image/decode.rs: PNG, JPEG, WebP, GIF, BMP, PNM, HEIF, TIFF, raw files and TGA.
+# The formats of image/decode.rs: PNG, JPEG, WebP, GIF, BMP, PNM, HEIF, TIFF, raw files and TGA.
 _IMAGE_HEADER = re.compile(
     rb"\x89PNG | \xff\xd8\xff | .{8}WEBP | GIF8 | BM | P[1-7]\s | .{4}ftyp | II[*+]\0 | MM\0[*+]"
     rb"| IIR[OS] | IIU\0 | MMOR | FUJIFILM | \0MRM | FOVb | .{6}HEAPCCDR"

@@ -45,7 +45,7 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
 def has_predictions(columns: list[str]) -> bool:
     """Returns whether `columns` are in the order of a classifier's table of results.
 
-    This is the rule of `has_predictions` in src/data/datasets/shards/columns.rs, which cannot see the
+    This is the rule of `has_predictions` in datasets/shards/columns.rs, which cannot see the
     columns of a table in memory.
     """
     if "error" not in columns:

@@ -18,7 +18,7 @@ from ._links import UntrustedPathError, pin_directory
 from ._options import Task
 from ._replacement import backup_path, replace_directory
 
-# The subdirectory by which the command line recognizes such a model: see src/inference/import/file_names.rs.
+# The subdirectory by which the command line recognizes such a model: see import/file_names.rs.
 _EXPORT = "dlc-export"
 
 

@@ -1,4 +1,4 @@
-"""Runs an ONNX file in a dlc sandbox. src/clients/cli/local/onnx_session.rs describes the protocol."""
+"""Runs an ONNX file in a dlc sandbox. cli/local/onnx_session.rs describes the protocol."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from . import _programs
 from ._command import child_environment
 from ._errors import UnsupportedModelError
 
-# Encodes a frame's length, and a tensor's rank and dimensions (src/inference/runners/runner/tensors.rs).
+# Encodes a frame's length, and a tensor's rank and dimensions (runners/runner/tensors.rs).
 _SIZE = struct.Struct("<Q")
 # The types of a tensor's elements, by the byte that precedes them.
 _ELEMENT_TYPES = ("<f4", "<i8")

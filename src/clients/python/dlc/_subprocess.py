@@ -1,4 +1,4 @@
-"""The subprocesses of predictors. src/clients/cli/local/predictor/serve.rs describes their protocol.
+"""The subprocesses of predictors. cli/local/predictor/serve.rs describes their protocol.
 
 Ray, Daft and Spark unpickle a new copy of a predictor for each task. To let the copies share one
 subprocess, this module owns the subprocesses, and finds each by the digest of its package. They end

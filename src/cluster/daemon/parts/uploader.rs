@@ -85,7 +85,8 @@ impl Uploader {
         if let Some(labels) = labels.and_then(|file| self.read_labels(output, file)) {
             return classification::accuracy(output, rows, &labels);
         }
-        // The predicted labels suffice to find the correct rows, but not the classes that are unknown.
+        // The predicted labels suffice to find the correct rows, but not the classes that are
+        // unknown.
         let predictions = rows.iter().flat_map(|row| classification::prediction(&row.outcome));
         let predicted = Vec::from_iter(predictions.flatten().map(|(label, _)| label));
         let accuracy = classification::accuracy(output, rows, &predicted);

@@ -1,5 +1,5 @@
-//! The `infer` thread: runs each task as one [`Pass`] of the model over the task's images, or as one
-//! [`CallPass`] if the model is an endpoint, and reports its result.
+//! The `infer` thread: runs each task as one [`Pass`] of the model over the task's images, or as
+//! one [`CallPass`] if the model is an endpoint, and reports its result.
 //!
 //! A node runs only one task at a time: this thread is sequential, and the state machine accepts no
 //! second task. Retries are left to the coordinator, which can choose another node.

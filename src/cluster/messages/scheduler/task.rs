@@ -97,7 +97,8 @@ pub struct TaskResult {
     /// leased for another attempt.
     pub rows: Vec<(u32, InputResult)>,
     /// The inputs with more tiles or boxes than fit into one task, or that await the answer of an
-    /// endpoint. The worker continues where it has stopped if they are in its next task of this job.
+    /// endpoint. The worker continues where it has stopped if they are in its next task of this
+    /// job.
     pub unfinished: Vec<u32>,
     /// How many tiles or boxes the unfinished inputs have left.
     pub regions_left: u32,

@@ -48,8 +48,8 @@ pub enum WriterEvent {
 pub struct LookupRequest {
     /// The job whose writer is asked.
     pub job: JobId,
-    /// The run's [first epoch](Opened::first_epoch), which defines the earlier rows. Only the leader
-    /// needs it: it is part of the digest, so a late reply of a replaced writer is ignored.
+    /// The run's [first epoch](Opened::first_epoch), which defines the earlier rows. Only the
+    /// leader needs it: it is part of the digest, so a late reply of a replaced writer is ignored.
     pub first_epoch: u32,
     /// The number of pages that the job has listed before. The reply depends on the rows that are
     /// already matched with the inputs of those pages.

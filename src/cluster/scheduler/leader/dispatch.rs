@@ -48,7 +48,8 @@ pub(crate) struct Dispatch<'a> {
 }
 
 impl Dispatch<'_> {
-    /// Assigns a task to the first free node that can get one. Returns that node and the task's job.
+    /// Assigns a task to the first free node that can get one. Returns that node and the task's
+    /// job.
     pub(crate) fn assign_next(mut self) -> Option<(NodeId, JobId)> {
         // Source probes go first, because a node that other jobs keep busy would otherwise stay cut
         // off.
@@ -112,8 +113,8 @@ impl Dispatch<'_> {
         Some(NextTask { node, job, inputs })
     }
 
-    /// Returns the job with the smallest virtual time among the jobs that have work for `node`. Ties
-    /// go to the newest job, which may be short.
+    /// Returns the job with the smallest virtual time among the jobs that have work for `node`.
+    /// Ties go to the newest job, which may be short.
     fn choose_job(&self, name: &NodeId, node: &WorkerRecord) -> Option<JobId> {
         let mut best: Option<&ActiveJob> = None;
         for active in self.jobs.running() {

@@ -1,8 +1,8 @@
 //! Lets a node stop or leave without losing the rows that it holds.
 //!
 //! A draining node gets no further task, and writes its rows at once. Often all nodes get SIGTERM
-//! together, and storing a part needs a Raft quorum and the job's writer. So no draining node may go
-//! until the rows of all draining nodes are stored.
+//! together, and storing a part needs a Raft quorum and the job's writer. So no draining node may
+//! go until the rows of all draining nodes are stored.
 
 use super::active_jobs::ActiveJobs;
 use super::nodes::Nodes;

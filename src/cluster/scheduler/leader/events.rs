@@ -259,8 +259,8 @@ impl Scheduler {
         }
     }
 
-    /// Completes a [`SchedulerOutput::WritePart`]: the log entry of the part is applied, or else the
-    /// order has failed.
+    /// Completes a [`SchedulerOutput::WritePart`]: the log entry of the part is applied, or else
+    /// the order has failed.
     pub fn handle_part(
         &mut self,
         now: Time,

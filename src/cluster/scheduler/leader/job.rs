@@ -1,4 +1,5 @@
-//! One unfinished job on the leader. It owns its parts, and passes the results of each to the others.
+//! One unfinished job on the leader. It owns its parts, and passes the results of each to the
+//! others.
 //!
 //! | module | what happens |
 //! |---|---|

@@ -12,8 +12,8 @@
 //! loses its inputs to another node runs on, and the first row wins. All states are sets of ranges,
 //! so their cost does not depend on the number of inputs in a range.
 //!
-//! This module only keeps the books, and [`updates`] tells the nodes. [`grants`] says who gets which
-//! inputs at first. [`stealing`] and [`retries`](super::retries) move them later.
+//! This module only keeps the books, and [`updates`] tells the nodes. [`grants`] says who gets
+//! which inputs at first. [`stealing`] and [`retries`](super::retries) move them later.
 //!
 //! A lease has no fixed duration. It ends when its node is gone, hangs, or cannot run the job.
 
@@ -277,7 +277,8 @@ impl Leases {
         lease.updates.add_read(read);
     }
 
-    /// Leases the inputs of a page to `node`, which has got their images with the shard read `read`.
+    /// Leases the inputs of a page to `node`, which has got their images with the shard read
+    /// `read`.
     pub(crate) fn grant_page(&mut self, node: &NodeId, described: Vec<Arc<Input>>, read: ReadId) {
         self.grant(node, described);
         self.entry(node).updates.add_read(LeasedRead::Page(read));

@@ -68,8 +68,8 @@ pub struct PartRequest {
 
 /// The outputs that the driver has not polled yet, and the timer for the next reconciliation.
 ///
-/// Each reconciliation begins by clearing the timer. So whatever waits for a time must set the timer
-/// each time, or its job stands still until an unrelated event.
+/// Each reconciliation begins by clearing the timer. So whatever waits for a time must set the
+/// timer each time, or its job stands still until an unrelated event.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outbox {
     term: Term,

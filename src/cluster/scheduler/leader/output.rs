@@ -7,9 +7,9 @@
 //! | settled | the leader's memory, because no model has run | the leader writes a part | [`settled`] |
 //!
 //! The log has the first row of each input, or says which worker holds it. But a row is not final
-//! then. If its worker dies, or its part loses all replicas ([`losses`]), the log drops the row, and
-//! the input is computed again. A row is *final* once the job's writer ([`writers`]) has moved its
-//! part into the table. Without a table, it is final when the job has ended.
+//! then. If its worker dies, or its part loses all replicas ([`losses`]), the log drops the row,
+//! and the input is computed again. A row is *final* once the job's writer ([`writers`]) has moved
+//! its part into the table. Without a table, it is final when the job has ended.
 
 mod losses;
 mod part_orders;

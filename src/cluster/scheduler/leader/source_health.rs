@@ -2,8 +2,8 @@
 //!
 //! After a task that has read nothing, the node's next task has a canary. If that task reads
 //! nothing either, the node is *cut off* from the source. It then gets only *source probes*, which
-//! are tiny tasks, until it reads something again. While all nodes are cut off, the job waits and no
-//! input is [blamed](super::blame).
+//! are tiny tasks, until it reads something again. While all nodes are cut off, the job waits and
+//! no input is [blamed](super::blame).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -48,7 +48,8 @@ impl Speeds {
         self.nodes.entry(node.clone()).or_default().last_assigned = task.dispatched();
     }
 
-    /// Records what `task` shows about the speed of `node`, which has spent the time `elapsed` on it.
+    /// Records what `task` shows about the speed of `node`, which has spent the time `elapsed` on
+    /// it.
     pub(crate) fn record_result(
         &mut self,
         now: Time,

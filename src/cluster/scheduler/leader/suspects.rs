@@ -16,8 +16,8 @@ use crate::state::Job;
 /// previous leader. The leases of that node are unknown, but files are leased in order, so the node
 /// was decoding inputs before the last row or shortly after it.
 const INPUTS_AFTER_TAKEOVER: u32 = 10_000;
-/// When a suspect fails, all earlier inputs and this many later inputs become suspect too. A dataset
-/// with one input that crashes the decoder often has more.
+/// When a suspect fails, all earlier inputs and this many later inputs become suspect too. A
+/// dataset with one input that crashes the decoder often has more.
 const INPUTS_AFTER_ERROR: u32 = 100_000;
 
 /// The inputs of one job that may have killed a node.

@@ -37,8 +37,8 @@ impl Jobs {
 }
 
 impl Job {
-    /// Returns the seconds that a node spends on this job while a job of weight 1 gets one query, if
-    /// all its queries have taken this `time`.
+    /// Returns the seconds that a node spends on this job while a job of weight 1 gets one query,
+    /// if all its queries have taken this `time`.
     fn weighted_cost(&self, time: Duration) -> Option<f64> {
         // A job that calls an endpoint takes no part in fair sharing.
         if self.spec.output.calls_endpoint() {

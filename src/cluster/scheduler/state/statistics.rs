@@ -78,7 +78,8 @@ impl Statistics {
         self.allocated.clear();
     }
 
-    /// Returns the queries per second in the 10 s before `uptime`, or since the window was restarted.
+    /// Returns the queries per second in the 10 s before `uptime`, or since the window was
+    /// restarted.
     pub(super) fn recent_rate(&self, uptime: Duration, is_done_computing: bool) -> f64 {
         let mut start = self.rate_window_start.as_millis() as u64;
         // The bucket that contains the start may also have rows from the time when this job ran

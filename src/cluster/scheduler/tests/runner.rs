@@ -61,8 +61,8 @@ enum Command {
     CatchUp,
 
     /// `data [shards=N] [ranges=N] images=N` fills `/data` with shards, each with ranges of that
-    /// many images. Without shards, the ranges are pages of loose files. With `lists=true`, the shards
-    /// are lists.
+    /// many images. Without shards, the ranges are pages of loose files. With `lists=true`, the
+    /// shards are lists.
     Data {
         #[arg(key, optional)]
         shards: u32,

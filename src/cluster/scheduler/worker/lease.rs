@@ -183,7 +183,8 @@ impl OwnLease {
         freed
     }
 
-    /// Marks the `assigned` inputs that are ready or unfinished as tried, and returns them in order.
+    /// Marks the `assigned` inputs that are ready or unfinished as tried, and returns them in
+    /// order.
     pub(super) fn begin_task(&mut self, assigned: &InputSet) -> Vec<Arc<Input>> {
         let mut inputs = self.ready.common(assigned);
         inputs.add(&self.unfinished.common(assigned));

@@ -36,8 +36,8 @@ enum Piece<'a> {
 type Message<T> = Result<Option<T>, SavedTableError>;
 
 impl SavedTable {
-    /// Returns whether `name` is a Parquet table with the column `embedding`. A damaged directory of
-    /// parts counts too, so that the caller opens it and reports the damage.
+    /// Returns whether `name` is a Parquet table with the column `embedding`. A damaged directory
+    /// of parts counts too, so that the caller opens it and reports the damage.
     pub fn has_embeddings(name: &str) -> bool {
         let has_manifest =
             || open_store(name).is_ok_and(|store| matches!(Manifest::read(&*store), Ok(Some(_))));

@@ -108,8 +108,8 @@ pub(super) fn read_section(
     scan.section.finish(start, end)
 }
 
-/// Returns whether `sample` lacks a kept member, or has a member that ends in zeros, as in an archive
-/// whose space was allocated before it was copied.
+/// Returns whether `sample` lacks a kept member, or has a member that ends in zeros, as in an
+/// archive whose space was allocated before it was copied.
 fn may_be_incomplete(sample: &Sample) -> bool {
     let Content::Member { image, .. } = &sample.content else { return false };
     let is_lost = |value: &Value| match value {

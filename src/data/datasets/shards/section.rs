@@ -88,8 +88,8 @@ pub(super) enum Content {
     Address(String),
     /// An unusable input, which gets an error row.
     Invalid { name: Name, cause: String },
-    /// A record that damage has made unusable, and that gets an error row. It may hide valid inputs,
-    /// so the results that earlier runs have written for them must stay.
+    /// A record that damage has made unusable, and that gets an error row. It may hide valid
+    /// inputs, so the results that earlier runs have written for them must stay.
     Malformed { name: Name, cause: String },
 }
 

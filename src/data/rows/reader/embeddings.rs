@@ -1,5 +1,5 @@
-//! Reads the embeddings of a Parquet table. It copies whole vectors, which is many times faster than
-//! the conversion of single values in [`TableReader::rows`](super::TableReader::rows).
+//! Reads the embeddings of a Parquet table. It copies whole vectors, which is many times faster
+//! than the conversion of single values in [`TableReader::rows`](super::TableReader::rows).
 
 use arrow_array::cast::AsArray as _;
 use arrow_array::types::{Float32Type, Float64Type};

@@ -1,7 +1,8 @@
 //! The one rule for network file systems: **a run sees every change that was finished before its
 //! command began**, on whichever machine that change was made.
 //!
-//! An NFS client trusts a cached name, a failed lookup, or a file's size and time for up to a minute.
+//! An NFS client trusts a cached name, a failed lookup, or a file's size and time for up to a
+//! minute.
 //! `statx` with `AT_STATX_FORCE_SYNC` asks the server instead. If the answer shows that a directory
 //! has changed, the client also drops what it has cached of that directory's names. So a path is
 //! fresh once each directory along it has been examined in this way, from the top down.

@@ -111,8 +111,8 @@ impl Root {
         if part.stamp.matches(file.stamp) { Ok(file) } else { Err(FileError::Changed.into()) }
     }
 
-    /// Returns the stamps of those `files` that can be examined. All of them are in `directory`, which
-    /// is thus refreshed and opened only once.
+    /// Returns the stamps of those `files` that can be examined. All of them are in `directory`,
+    /// which is thus refreshed and opened only once.
     pub(super) fn stamp_siblings(
         &self,
         directory: &Path,

@@ -97,8 +97,8 @@ impl Frame {
         Ok(Frame { directory, prefix, children, link_target, prefetched })
     }
 
-    /// If the next child is a file whose attributes are still to be requested, requests those of the
-    /// next files that match `glob` together.
+    /// If the next child is a file whose attributes are still to be requested, requests those of
+    /// the next files that match `glob` together.
     fn prefetch(&mut self, purpose: Purpose, glob: Option<&Glob>) {
         let Some(prefetched) = &mut self.prefetched else { return };
         let is_wanted = |child: &&Child| {

@@ -16,8 +16,8 @@ use crate::part::index::identity_of;
 use crate::table::destination::{DECODED_PARTS_MAX, Editor, PartRows, Schema};
 use crate::table::{Part, covers};
 
-/// A batch takes no further part once its rows have this size, which is three full parts. The writer
-/// needs about five times as much memory to rewrite them.
+/// A batch takes no further part once its rows have this size, which is three full parts. The
+/// writer needs about five times as much memory to rewrite them.
 const BATCH_ROW_BYTES: u64 = 3 * PART_BYTES;
 
 /// The rows that must leave a table.
@@ -27,7 +27,8 @@ pub(crate) struct Surplus {
 }
 
 impl Surplus {
-    /// Adds rows of the part `name`. Each range must have a row of the part, but may extend further.
+    /// Adds rows of the part `name`. Each range must have a row of the part, but may extend
+    /// further.
     pub(crate) fn add(&mut self, name: PartName, serials: impl IntoIterator<Item = Range<u64>>) {
         for range in serials {
             self.serials_by_part.entry(name).or_default().insert(range);

@@ -78,8 +78,8 @@ impl UnreadPaths {
         path.serials.insert(identity.serial()..identity.serial() + 1);
     }
 
-    /// Returns the longest path that may contain the input of the earlier `result`, and records that
-    /// this path has results.
+    /// Returns the longest path that may contain the input of the earlier `result`, and records
+    /// that this path has results.
     pub(crate) fn attribute(&mut self, result: &Row) -> Option<&UnreadPath> {
         let address = match identity_of(result).kind {
             IdentityKind::Entry => self.list_address.clone()?,

@@ -87,8 +87,8 @@ impl Destination {
         Ok(())
     }
 
-    /// Queues the withdrawal of `"complete": true`. Scripts trust it, so this must precede the first
-    /// change of a part.
+    /// Queues the withdrawal of `"complete": true`. Scripts trust it, so this must precede the
+    /// first change of a part.
     pub(crate) fn mark_incomplete(&mut self) {
         if std::mem::take(&mut self.has_manifest) {
             self.lease.publish(DestinationFile::Manifest, manifest::incomplete(&self.lease.record));
@@ -219,8 +219,9 @@ impl Editor<'_> {
         Ok(())
     }
 
-    /// Queues the changes that leave each of `parts` with only the given rows, which have the part's
-    /// model. A part without rows is deleted. `schema` is `None` if each part keeps its own schema.
+    /// Queues the changes that leave each of `parts` with only the given rows, which have the
+    /// part's model. A part without rows is deleted. `schema` is `None` if each part keeps its own
+    /// schema.
     pub(crate) fn rewrite(
         &mut self,
         mut parts: Vec<PartRows>,

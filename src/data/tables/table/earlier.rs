@@ -133,8 +133,8 @@ impl EarlierRows {
                 IdentityKind::Entry => self.lookup_entry(&input, name, &mut claims),
                 IdentityKind::Member | IdentityKind::LastMember => self.lookup_member(&input),
                 IdentityKind::Shard => self.lookup_shard(&input),
-                // Only `--prune` asks what an empty directory has had. With `--append`, inputs may be
-                // deleted after their job, so a broken link is no sign of a fault either.
+                // Only `--prune` asks what an empty directory has had. With `--append`, inputs may
+                // be deleted after their job, so a broken link is no sign of a fault either.
                 IdentityKind::EmptyDirectory if !self.is_pruning => {
                     unclaimed(InputState::Unchanged)
                 }
@@ -309,7 +309,8 @@ impl EarlierRows {
         // `UNKNOWN` means that the file could not be examined, so it does not even match itself.
         let is_same = |new, old| new != Identity::UNKNOWN && new == old;
         let is_same_image = is_same(input.content, row.first.content);
-        // With `--append`, a row keeps its name and its true label, whichever dataset has its image.
+        // With `--append`, a row keeps its name and its true label, whichever dataset has its
+        // image.
         let is_current =
             is_same_image && (self.is_appending || is_same(input.revision, row.first.revision));
         let has_become_known =

@@ -88,8 +88,9 @@ fn record_findings(editor: &mut Editor, Findings { summary, path_rows, .. }: &Fi
     if lease.record.summary.is_some() {
         return;
     }
-    // Later runs read the dataset in the recorded format, such as image files or tar shards. Results
-    // without inputs may come from files in the earlier format that are only temporarily missing.
+    // Later runs read the dataset in the recorded format, such as image files or tar shards.
+    // Results without inputs may come from files in the earlier format that are only temporarily
+    // missing.
     let format = &mut lease.record.settings.dataset_format;
     let has_results = summary.computed + summary.unchanged > summary.errors.total();
     let misses_inputs = summary.stale.total() > 0 || summary.vanished > 0 && !summary.is_appending;

@@ -9,8 +9,8 @@
 //! | passes at once | It was rejected or has timed out: it gets an error. After any other failure it is sent again, and gets an error if that keeps happening. |
 //! | passes after an outage | It is sent again. After two outages it runs alone, and gets an error if there is a third. |
 //!
-//! A call that is only refused as too many waits for its next turn. It becomes a suspect if that keeps
-//! happening. A wrong key or an empty quota refuses the job without a test.
+//! A call that is only refused as too many waits for its next turn. It becomes a suspect if that
+//! keeps happening. A wrong key or an empty quota refuses the job without a test.
 //!
 //! The coordinator has each input with an error tried once more, so all of this happens twice
 //! before there is an error row.
@@ -256,7 +256,8 @@ impl JobCalls {
         self.refusal.is_some() || is_away && !self.awaits_first_test()
     }
 
-    /// Returns whether the server has promptly failed a call, and now works on the first test since.
+    /// Returns whether the server has promptly failed a call, and now works on the first test
+    /// since.
     fn awaits_first_test(&self) -> bool {
         let is_fresh = |call: &Call| {
             matches!(&call.state, State::Suspect { failure, has_seen_outage: false, .. }
@@ -414,7 +415,8 @@ impl JobCalls {
         self.calls.values().any(|call| matches!(call.state, State::Suspect { .. }))
     }
 
-    /// Clears the suspects that a busy server has refused, now that it has refused the test image too.
+    /// Clears the suspects that a busy server has refused, now that it has refused the test image
+    /// too.
     fn clear_refused_calls(&mut self) {
         for call in self.calls.values_mut() {
             if let State::Suspect { failure, .. } = &call.state

@@ -85,7 +85,8 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
         if has_given_up || run.results.len() + run.errors.len() == count as usize {
             return run;
         }
-        // The node has given up its calls, and gets their inputs again once it has loaded the model.
+        // The node has given up its calls, and gets their inputs again once it has loaded the
+        // model.
         if open.is_empty() && queue.open(now + STEP, &job, &request).is_ok() {
             open.extend(
                 (0..count)

@@ -23,7 +23,8 @@ impl Runtime {
     pub fn of(architecture: Architecture, arithmetic: Arithmetic) -> Runtime {
         match architecture {
             Architecture::Onnx if arithmetic == Arithmetic::Bfloat16 => Runtime::OpenVino,
-            // No runner gets an endpoint, unless its manifest is forged. This runtime then refuses it.
+            // No runner gets an endpoint, unless its manifest is forged. This runtime then refuses
+            // it.
             Architecture::Onnx | Architecture::Endpoint => Runtime::OnnxRuntime,
             Architecture::Lenet | Architecture::Resnet50 => Runtime::Libtorch,
         }

@@ -6,8 +6,8 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
-/// The name of each class of ImageNet-1k, by its WordNet id. If two classes share a name, one of them
-/// has a more specific name before it, and a `|` between the two.
+/// The name of each class of ImageNet-1k, by its WordNet id. If two classes share a name, one of
+/// them has a more specific name before it, and a `|` between the two.
 static IMAGENET: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     let lines = include_str!("../../../../models/imagenet-classes.txt").lines();
     lines.map(|line| line.split_once(' ').expect("a line has an id and a name")).collect()

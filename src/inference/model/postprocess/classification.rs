@@ -230,7 +230,8 @@ impl Postprocessor for Classification<'_> {
     }
 }
 
-/// Returns the rows that a job would give for images with these `embeddings`. An error stays as it is.
+/// Returns the rows that a job would give for images with these `embeddings`. An error stays as it
+/// is.
 ///
 /// # Panics
 /// If neither `labels` nor `manifest` has a linear head.

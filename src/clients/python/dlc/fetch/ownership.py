@@ -1,6 +1,6 @@
 """Checks that only this user and root can have written the cache, from which dlc loads libraries.
 
-`src/base/os/cache.rs` has the same rule. The scripts of `make` run this module with the cache's root,
+`os/cache.rs` has the same rule. The scripts of `make` run this module with the cache's root,
 and the entries that they use.
 """
 

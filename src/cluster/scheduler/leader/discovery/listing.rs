@@ -3,8 +3,9 @@
 //! The nodes may have different copies of a dataset. The job should have the files that its user
 //! sees, so the [client's node](dlc_types::job::JobSpec::client_node) lists whenever it can.
 //!
-//! The log has the cursor, so any node can continue for any leader. See [`dlc_types::source::listing`].
-//! The shards that the listing finds are left to [`shard_reads`](super::shard_reads).
+//! The log has the cursor, so any node can continue for any leader. See
+//! [`dlc_types::source::listing`]. The shards that the listing finds are left to
+//! [`shard_reads`](super::shard_reads).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -44,7 +45,8 @@ pub(super) struct Lister {
 }
 
 impl Lister {
-    /// Asks for the page that begins with input `lost_page` again, or else for the next page if that
+    /// Asks for the page that begins with input `lost_page` again, or else for the next page if
+    /// that
     /// `is_wanted`. Fails the job if no node has its root.
     pub(super) fn plan(
         &mut self,
@@ -55,8 +57,8 @@ impl Lister {
     ) {
         let Context { now, job, nodes, .. } = *ctx;
         let Some(listing) = job.inputs.listing() else { return };
-        // Wait until the job's table is open. Its settings go into each request, and if it has rows,
-        // the listed inputs must be compared with those rows.
+        // Wait until the job's table is open. Its settings go into each request, and if it has
+        // rows, the listed inputs must be compared with those rows.
         if job.awaits_destination() || !job.is_listing() && lost_page.is_none() {
             return;
         }
@@ -113,9 +115,9 @@ impl Lister {
         }
     }
 
-    /// Ends the wait for the next page, if `node` has answered that request. Returns whether it has.
-    /// Requests are repeated and move between nodes, so a page may arrive twice, or after its cursor
-    /// has moved on.
+    /// Ends the wait for the next page, if `node` has answered that request. Returns whether it
+    /// has. Requests are repeated and move between nodes, so a page may arrive twice, or after its
+    /// cursor has moved on.
     pub(super) fn accept(&mut self, listing: &Listing, node: &NodeId, asked: &ListRequest) -> bool {
         let is_current =
             self.node.as_ref() == Some(node) && listing.is_at(CursorId::ROOT, &asked.cursor);

@@ -1,8 +1,8 @@
 //! Removes from a page the inputs that already have a row from an earlier run.
 //!
-//! The leader sends the [identities](Identity) of the page's inputs to the job's writer, which looks
-//! them up in the table and returns a [`Verdict`] for each. A verdict *claims* the earlier rows of its
-//! input, to record that the dataset still has that input.
+//! The leader sends the [identities](Identity) of the page's inputs to the job's writer, which
+//! looks them up in the table and returns a [`Verdict`] for each. A verdict *claims* the earlier
+//! rows of its input, to record that the dataset still has that input.
 
 use std::slice::Iter;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Proposes the splits that nodes have found to the log.
 //!
 //! The ranges of shards are independent, so many share one log entry. Pages go one at a time: each
-//! is stored in SDFS first, and in a repeated run its [lookup](super::lookup) depends on all earlier
-//! pages.
+//! is stored in SDFS first, and in a repeated run its [lookup](super::lookup) depends on all
+//! earlier pages.
 
 use std::collections::BTreeMap;
 
@@ -168,8 +168,8 @@ impl NewSplits {
         finders
     }
 
-    /// Proposes the new ranges of shards, and the next page. A shard that `has_failed` does not hold
-    /// up the others.
+    /// Proposes the new ranges of shards, and the next page. A shard that `has_failed` does not
+    /// hold up the others.
     pub(super) fn commit(
         &mut self,
         ctx: &mut Context,

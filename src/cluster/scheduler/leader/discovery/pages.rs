@@ -3,8 +3,8 @@
 //!
 //! Only inputs of open pages are given to nodes. A page closes when each of its rows is held or
 //! sealed. Logged rows still need the names in their page, so a job whose logged rows cannot be
-//! stored soon stops (backpressure). A page must be loaded from SDFS before it opens. A batch of SDFS
-//! files counts as a page that is always loaded.
+//! stored soon stops (backpressure). A page must be loaded from SDFS before it opens. A batch of
+//! SDFS files counts as a page that is always loaded.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,8 +21,8 @@ use crate::state::{Inputs, Job, StoredInputs};
 /// The leader opens no further page once its open pages have this many inputs.
 /// [`OPEN_TASKS_PER_NODE`] raises this limit in a large cluster.
 const OPEN_INPUTS: usize = 8 * PAGE_INPUTS_MAX;
-/// The open pages suffice for this many tasks per node. That covers the inputs that are leased to the
-/// node, and the finished inputs of pages that are still open.
+/// The open pages suffice for this many tasks per node. That covers the inputs that are leased to
+/// the node, and the finished inputs of pages that are still open.
 const OPEN_TASKS_PER_NODE: usize = 6;
 
 /// The pages of one job that the leader has in memory.
@@ -100,7 +100,8 @@ impl Pages {
         }
     }
 
-    /// Returns the inputs of the open pages, whose names and locations the leader can send to a node.
+    /// Returns the inputs of the open pages, whose names and locations the leader can send to a
+    /// node.
     pub(crate) fn described(&self) -> &InputSet {
         &self.described
     }
@@ -109,8 +110,8 @@ impl Pages {
         self.has_urls
     }
 
-    /// Returns the first input of the page to load next. `leasable` counts the inputs that can still
-    /// be leased. `capacity` is as for [`Pages::catch_up`].
+    /// Returns the first input of the page to load next. `leasable` counts the inputs that can
+    /// still be leased. `capacity` is as for [`Pages::catch_up`].
     pub(super) fn next_to_load(&self, job: &Job, leasable: usize, capacity: usize) -> Option<u32> {
         job.inputs.listing()?;
         // Logged rows lack their names, so even a cancelled job needs their pages to seal them.

@@ -1,20 +1,20 @@
 //! Decides which node reads which range of a shard.
 //!
-//! A node reads the next range of a shard to find a new [split](dlc_messages::scheduler::splits). It reads the
-//! range of a known split again to take over that split from a node that is lost or slow. Either
-//! way the node then has the images, and gets the lease.
+//! A node reads the next range of a shard to find a new [split](dlc_messages::scheduler::splits).
+//! It reads the range of a known split again to take over that split from a node that is lost or
+//! slow. Either way the node then has the images, and gets the lease.
 //!
 //! Reads are counted in *shard batches*. A shard batch is one range of a large shard, or many small
 //! shards. A node has two at first, so that it reads one while it computes the other. Its *window*
 //! grows by one each time that it runs out of inputs, so it has as many reads in flight as its rate
 //! needs.
 //!
-//! A list is read like a shard. Its reader also finds the versions of the files that it names, which
-//! decide what a table computes again. That is a part of [listing](super::listing), so the client's
-//! node reads the lists of a job with a table.
+//! A list is read like a shard. Its reader also finds the versions of the files that it names,
+//! which decide what a table computes again. That is a part of [listing](super::listing), so the
+//! client's node reads the lists of a job with a table.
 //!
-//! A shard that cannot be read is retried like an input, to [tell](crate::leader::blame) a bad shard
-//! from an outage.
+//! A shard that cannot be read is retried like an input, to [tell](crate::leader::blame) a bad
+//! shard from an outage.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -189,7 +189,8 @@ impl ShardReads {
         unread
     }
 
-    /// Asks `node` to read the next `unread` ranges of shards, up to [`SHARD_BATCH_BYTES`] in total.
+    /// Asks `node` to read the next `unread` ranges of shards, up to [`SHARD_BATCH_BYTES`] in
+    /// total.
     fn request_batch(
         &mut self,
         job: &Job,
@@ -279,7 +280,8 @@ fn start_of(job: &Job, target: Target) -> (CursorId, &Cursor) {
 }
 
 /// Returns how many bytes the range at `cursor` counts for in a node's window, at most
-/// [`SHARD_BATCH_BYTES`]. A small shard may count for more than its size, to spread shards over the nodes.
+/// [`SHARD_BATCH_BYTES`]. A small shard may count for more than its size, to spread shards over the
+/// nodes.
 fn weight(listing: &Listing, readers: &Readers, cursor: &Cursor) -> u64 {
     let nodes = readers.expected_count();
     let batch_length = listing.shard_count as usize / (BATCHES_PER_NODE_MIN * nodes.max(1));
@@ -323,8 +325,8 @@ impl ShardReads {
         }
     }
 
-    /// Returns the client's node, if the job's shards may be lists of local files, and that node is a
-    /// reader or may soon be one.
+    /// Returns the client's node, if the job's shards may be lists of local files, and that node is
+    /// a reader or may soon be one.
     fn choose_list_reader<'a>(
         &mut self,
         ctx: &mut Context,
@@ -445,7 +447,8 @@ impl ShardReads {
     }
 
     /// Handles the `reply` of `node`. A new split goes to `new_splits`, and the node gets its share
-    /// of a known split in `leases`. Returns the error rows of the inputs that are lost with a shard.
+    /// of a known split in `leases`. Returns the error rows of the inputs that are lost with a
+    /// shard.
     pub(super) fn handle_reply(
         &mut self,
         sender: Sender,

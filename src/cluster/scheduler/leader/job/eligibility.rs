@@ -83,7 +83,8 @@ impl ActiveJob {
         Readers::new(readers, starting, loading, self.output.blocked_nodes().clone())
     }
 
-    /// Returns whether the job gets no new tasks: it is paused, or the storing of its rows is behind.
+    /// Returns whether the job gets no new tasks: it is paused, or the storing of its rows is
+    /// behind.
     pub(crate) fn is_throttled(&self) -> bool {
         self.phase != Phase::Open || self.output.is_backlogged(&self.leases)
     }

@@ -25,8 +25,9 @@ const _: () = assert!(is_shorter(STALL_TIME, Duration::from_secs(30)));
 
 impl ActiveJob {
     /// Says why the job waits, or returns `None` if there is nothing to report. Failing runners, a
-    /// missing server, and an unusable dataset or destination are reported at once, and other causes only after
-    /// [`STALL_TIME`] without progress. `uptime` is the cluster's uptime at `now`.
+    /// missing server, and an unusable dataset or destination are reported at once, and other
+    /// causes only after [`STALL_TIME`] without progress. `uptime` is the cluster's uptime at
+    /// `now`.
     pub(crate) fn explain_wait(
         &self,
         now: Time,

@@ -98,8 +98,8 @@ impl ActiveJob {
 
     /// Returns how long a node that the job does not admit may keep its lease.
     fn patience(&self, name: &NodeId, node: &WorkerRecord) -> Duration {
-        // A node loses its leases when its task becomes late, but a shard read that it finished just
-        // before can give it a new lease. That lease ends at once.
+        // A node loses its leases when its task becomes late, but a shard read that it finished
+        // just before can give it a new lease. That lease ends at once.
         if node.is_late() {
             return Duration::ZERO;
         }

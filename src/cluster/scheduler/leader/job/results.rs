@@ -1,5 +1,5 @@
-//! Accepts the rows of a finished task, and judges its failures. For a held row, the log records only
-//! which worker has it.
+//! Accepts the rows of a finished task, and judges its failures. For a held row, the log records
+//! only which worker has it.
 
 use std::sync::Arc;
 

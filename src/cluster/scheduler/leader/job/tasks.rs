@@ -17,8 +17,8 @@ use crate::leader::speeds::DEADLINE_UNMEASURED;
 use crate::leader::task::AssignedTask;
 use crate::state::Job;
 
-/// A node decodes this many tasks ahead. With more than one task, a core that has finished its share
-/// of the running task still has work.
+/// A node decodes this many tasks ahead. With more than one task, a core that has finished its
+/// share of the running task still has work.
 const PREFETCH_TASKS: usize = 2;
 /// A node reads at least this many objects or entries of a list ahead. That hides 160 ms of latency
 /// on a node that classifies 300 images/s.
@@ -47,9 +47,9 @@ pub(crate) fn automatic_batch(job: &Job, nodes: &Nodes) -> u32 {
 
 impl ActiveJob {
     /// Returns the task size for `node`: the batch size, or what the node processes in
-    /// [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been timed, and for a slow
-    /// model, this is the number of images that the node processes in parallel. `is_alone` says that
-    /// no other job is runnable.
+    /// [`TASK_DURATION_MAX`] if that is less. Until a task of the job has been timed, and for a
+    /// slow model, this is the number of images that the node processes in parallel. `is_alone`
+    /// says that no other job is runnable.
     pub(crate) fn task_size(&self, nodes: &Nodes, node: &NodeId, is_alone: bool) -> usize {
         let record = &nodes[node];
         let parallelism = if self.is_tiled() { 1 } else { record.parallelism() };
@@ -60,8 +60,9 @@ impl ActiveJob {
         // A round is one image per compute thread. With whole rounds, no thread idles at the end.
         let mut rounds = queries_in_time.min(waiting) / parallelism;
         if self.settings.batch.is_none() {
-            // Beside other jobs tasks stay small, because fairness is only as fine as a task. Alone,
-            // a task grows to what this node has finished so far, as it may be slower than the others.
+            // Beside other jobs tasks stay small, because fairness is only as fine as a task.
+            // Alone, a task grows to what this node has finished so far, as it may be slower than
+            // the others.
             let proven = if is_alone { self.speeds.queries(node) } else { 0 };
             rounds = rounds.min(AUTOMATIC_ROUNDS_MAX.max(proven / parallelism));
             // Guided self-scheduling: when few inputs are left, every node gets some. Members of

@@ -19,8 +19,8 @@ use crate::leader::input_kind::InputKind;
 use crate::leader::speeds::Speeds;
 use crate::leader::task::AssignedTask;
 
-/// A task is overdue once it has taken this multiple of the thief's estimate. With a smaller factor,
-/// identical machines would duplicate each other's tasks and be busy when a job arrives.
+/// A task is overdue once it has taken this multiple of the thief's estimate. With a smaller
+/// factor, identical machines would duplicate each other's tasks and be busy when a job arrives.
 const OVERDUE_FACTOR: u32 = 2;
 /// No younger task is overdue, because a loaded machine can delay a task by this much.
 const OVERDUE_AGE_MIN: Duration = Duration::from_millis(50);

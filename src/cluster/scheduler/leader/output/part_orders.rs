@@ -1,4 +1,5 @@
-//! Decides when each worker writes the rows that it [holds](dlc_messages::scheduler::held), and where to.
+//! Decides when each worker writes the rows that it [holds](dlc_messages::scheduler::held), and
+//! where to.
 //!
 //! A lost worker costs the rows that it holds, and frequent writes cost many small files. So a
 //! worker writes a part when the part is full, or after an interval that grows with the age of the

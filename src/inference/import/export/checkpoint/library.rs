@@ -82,7 +82,8 @@ impl Library {
         Library::detect(|name| Ok(directory.has(name)), read)
     }
 
-    /// Detects a checkpoint's library from the files that it `has`, and from the configurations that
+    /// Detects a checkpoint's library from the files that it `has`, and from the configurations
+    /// that
     /// `read` returns. Of several libraries, it takes the one that the checkpoint is meant for.
     pub(super) fn detect(
         has: impl Fn(&str) -> Result<bool, ExportError>,

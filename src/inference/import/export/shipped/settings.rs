@@ -44,7 +44,8 @@ pub(super) enum Unknown {
 }
 
 impl Unknown {
-    /// Returns what unknown settings mean in `config`, to rules from this `release` of transformers.
+    /// Returns what unknown settings mean in `config`, to rules from this `release` of
+    /// transformers.
     pub(super) fn in_file(config: &Value, release: &str) -> Unknown {
         let is_earlier = match &config["transformers_version"] {
             // Early releases have written no version for a model with two towers.

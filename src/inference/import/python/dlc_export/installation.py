@@ -1,7 +1,7 @@
 """`python -m dlc_export.installation PYTHONPATH` writes installation.json.
 
 That file says what this Python must be able to read in the exporter's sandbox: see
-src/inference/import/export/confinement.rs. This module runs outside the sandbox, and never sees a checkpoint.
+import/export/confinement.rs. This module runs outside the sandbox, and never sees a checkpoint.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Names the outputs of a model, and its classes. src/inference/import/roles.rs chooses among the outputs."""
+"""Names the outputs of a model, and its classes. import/roles.rs chooses among the outputs."""
 
 import dataclasses
 from collections.abc import Mapping

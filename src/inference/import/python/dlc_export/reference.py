@@ -2,7 +2,7 @@
 
 | file | contents |
 |---|---|
-| description.json | the preprocessing, task and outputs: see src/inference/import/export/description.rs |
+| description.json | the preprocessing, task and outputs: see import/export/description.rs |
 | NAME.png, NAME.jpg | a test image |
 | NAME.f32, NAME-N.f32 | its input tensor and each output, as little-endian floats |
 | NAME-map.f32 | its classes or depths, if the model's library computes them |
@@ -23,7 +23,7 @@ from .preprocessing import Preprocessing
 
 # Outputs in a batch and alone may differ by this fraction of their norm, for rounding.
 BATCH_ERROR_MAX = 1e-3
-# Of a larger output, evenly spaced values are stored, as src/inference/import/export/compare.rs expects.
+# Of a larger output, evenly spaced values are stored, as import/export/compare.rs expects.
 STORED_VALUES_MAX = 1 << 20
 # The limit on the stored values of all outputs of one image.
 # src/inference/import/export/description.rs limits the files of all images.

@@ -2,7 +2,7 @@
 
 The filters are written out here because the user's Python has only some of those libraries.
 
-src/data/image/taps.rs has the same weights. A *placement* describes one axis of an image: its `source`
+image/taps.rs has the same weights. A *placement* describes one axis of an image: its `source`
 pixels are resized to `resized` pixels, of which `length` pixels from `offset` on are kept. A
 negative offset pads. The *content* is the part of the result that is not padding.
 """

@@ -73,7 +73,7 @@ def choose_sizes(steps, sizes):
 def is_height_first(step, rows, columns):
     """Returns whether `step` has two passes, of which the first resizes the height.
 
-    `rows` and `columns` are the step's placements for one image. src/data/image/plan.rs has the same
+    `rows` and `columns` are the step's placements for one image. image/plan.rs has the same
     rule.
     """
     has_two_passes = rows.filter in TWO_PASS_FILTERS and columns.filter in TWO_PASS_FILTERS

@@ -10,7 +10,7 @@
 | `settings` | finds all spellings of a model's settings that mean the same to its library |
 | `reads` | records which settings transformers reads |
 
-The other half, which chooses a graph and binds a checkpoint to it, is src/inference/import/export/shipped.rs.
+The other half, which chooses a graph and binds a checkpoint to it, is import/export/shipped.rs.
 
 With these ONNX graphs, dlc runs popular models and their fine-tuned copies without Python.
 """

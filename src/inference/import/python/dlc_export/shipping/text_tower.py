@@ -1,4 +1,4 @@
-"""Exports the text tower of CLIP or SigLIP, as src/inference/import/export/shipped/text_tower.rs runs it.
+"""Exports the text tower of CLIP or SigLIP, as import/export/shipped/text_tower.rs runs it.
 
 The graph takes the embeddings of one text's tokens, so that dlc reads only the rows that it needs
 from a table of up to 800 MB. It pools at the last token. SigLIP always does that. CLIP pools at its

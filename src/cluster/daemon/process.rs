@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use dlc_messages::client::{DashboardAddress, NodeRequest, RequestHandler};
-use dlc_messages::timeouts::{DRAIN_TIMEOUT, KILL_GRACE};
+use dlc_messages::timeouts::{DRAIN_TIMEOUT, HANDOVER_TIMEOUT, KILL_GRACE};
 use dlc_os::process::exit;
 use dlc_os::signals;
 use dlc_types::is_shorter;
@@ -23,11 +23,13 @@ use crate::system::SystemError;
 const CONNECTIONS_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the remaining threads, after the connections have been closed.
 const THREADS_GRACE_PERIOD: Duration = Duration::from_secs(5);
-// A node that has drained ends by itself before it is killed.
-const _: () = assert!(is_shorter(
-    DRAIN_TIMEOUT.saturating_add(CONNECTIONS_GRACE_PERIOD).saturating_add(THREADS_GRACE_PERIOD),
-    KILL_GRACE
-));
+// A node that drains, hands over its vote, and then waits for its connections and threads still
+// ends before it is killed. It waits for connections twice, and once for its listener.
+const _: () = {
+    let state_machine = DRAIN_TIMEOUT.saturating_add(HANDOVER_TIMEOUT);
+    let threads = CONNECTIONS_GRACE_PERIOD.saturating_mul(3).saturating_add(THREADS_GRACE_PERIOD);
+    assert!(is_shorter(state_machine.saturating_add(threads), KILL_GRACE));
+};
 
 /// Why a process failed to start.
 #[derive(Debug, thiserror::Error)]

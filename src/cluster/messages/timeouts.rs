@@ -32,6 +32,10 @@ pub const KILL_GRACE: Duration = Duration::from_secs(30);
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 const _: () = assert!(is_shorter(DRAIN_TIMEOUT, KILL_GRACE));
 
+/// How long a stopping node that is the only Raft voter waits for another node to take over its
+/// vote. It then stops anyway.
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The longest interval between two requests to inspect a destination, while a job needs a writer.
 pub const INSPECTION_INTERVAL_MAX: Duration = Duration::from_secs(1);
 

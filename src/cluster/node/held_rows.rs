@@ -36,7 +36,7 @@ impl Node {
         if order.id.term < self.ctx.raft.term() {
             return;
         }
-        let PartOrder { job, is_cancelled, .. } = *order;
+        let PartOrder { job, is_aborted, .. } = *order;
         match self.worker.rows.handle_order(self.ctx.now, &order) {
             OrderAction::Write(rows) => {
                 self.ctx.outputs.push_back(Output::WritePart { order, rows })
@@ -45,8 +45,8 @@ impl Node {
                 self.ctx.send(from, PeerMessage::Scheduler(SchedulerMessage::PartReport(report)));
             }
         }
-        if is_cancelled {
-            // The parts of a cancelled job get only a limited time for their encoding.
+        if is_aborted {
+            // The parts of an aborted job get only a limited time for their encoding.
             self.ctx.outputs.push_back(Output::LimitParts(job));
         }
     }

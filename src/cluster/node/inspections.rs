@@ -137,9 +137,9 @@ impl InspectionRecord {
             return true;
         }
         let writing = job.and_then(|job| job.writing.as_ref()).filter(|writing| !writing.is_closed);
-        let is_cancelled = job.is_some_and(|job| job.is_aborted());
+        let is_aborted = job.is_some_and(|job| job.is_aborted());
         let is_open = writing.is_some_and(|writing| writing.first_epoch.is_some());
-        let has_ended = writing.is_none() || is_cancelled && !is_open;
+        let has_ended = writing.is_none() || is_aborted && !is_open;
         let successor = writing.filter(|writing| writing.generation > self.request.generation);
 
         let mut markers = BTreeSet::new();

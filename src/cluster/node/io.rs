@@ -273,7 +273,7 @@ pub enum Output {
         /// The rows that the order names, in input order.
         rows: Vec<Row>,
     },
-    /// Limit the time for encoding the parts of this job, which was cancelled. There is no reply.
+    /// Limit the time for encoding the parts of this job, which was aborted. There is no reply.
     LimitParts(JobId),
     /// Give up some calls to an endpoint, and their answers. This must take effect before the next
     /// [`Output::Run`].

@@ -16,7 +16,7 @@ use crate::held_rows::Drain;
 use crate::io::{Output, RequestToken};
 
 /// The node leaves anyway after this long without progress. The coordinator reassigns a stalled
-/// pull to another member sooner than that.
+/// pull of small files to another member sooner than that.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const _: () = assert!(is_shorter(PULL_TIMEOUT, STALL_TIMEOUT));
 // The coordinator knows a stalled disk by then, and does not choose that member again.

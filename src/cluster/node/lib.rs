@@ -435,7 +435,7 @@ impl Node {
         }
     }
 
-    /// Stops the running task if its job was cancelled, has failed or has all its rows.
+    /// Stops the running task if its job was aborted, or has all its rows.
     fn stop_needless_task(&mut self) {
         // A job that this node does not know yet may be in a log entry that is still on its way.
         let jobs = &self.ctx.state.jobs;

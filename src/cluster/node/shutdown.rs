@@ -7,21 +7,13 @@
 //! voter therefore hands over its vote before it stops; the coordinator makes that change. Replicas
 //! are not handed off, because the node is expected to return.
 
-use std::time::Duration;
-
 use dlc_messages::client::Reply;
-use dlc_messages::timeouts::{DRAIN_TIMEOUT, KILL_GRACE};
-use dlc_types::is_shorter;
+use dlc_messages::timeouts::HANDOVER_TIMEOUT;
 
 use crate::Node;
 use crate::context::WaitingClient;
 use crate::held_rows::Drain;
 use crate::io::RequestToken;
-
-/// How long a stopping node that is the only Raft voter waits for another node to take over its
-/// vote. It then stops anyway.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
-const _: () = assert!(is_shorter(DRAIN_TIMEOUT.saturating_add(HANDOVER_TIMEOUT), KILL_GRACE));
 
 impl Node {
     pub(super) fn prepare_stop(&mut self, client: RequestToken) {

@@ -338,7 +338,7 @@ impl ReplicatedState {
         {
             return Ok(job);
         }
-        // A cancelled job does not count, so that a command can be run again at once. The new job
+        // An aborted job does not count, so that a command can be run again at once. The new job
         // opens the table when the old job has ended.
         if let Some(parts) = spec.parts()
             && let Some(other) = self.jobs.writing_to(&parts.root).find(|job| !job.is_aborted())

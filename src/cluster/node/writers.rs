@@ -194,7 +194,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     // A job of release 0.4 over SDFS files gets no writer, and the coordinator fails it.
     let listing = job.inputs.listing()?;
     let goal = if job.is_aborted() && !job.has_unsealed_rows() {
-        // A cancelled job gets here only once all its computed rows are in parts.
+        // An aborted job gets here only once all its computed rows are in parts.
         Goal::Abandon
     } else if !job.has_written_all_rows() {
         // The writer keeps accepting parts until the replicated log records that all rows are in

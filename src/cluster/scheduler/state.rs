@@ -247,7 +247,7 @@ impl Jobs {
             .filter(move |job| job.spec.parts().is_some_and(|parts| overlaps(&parts.root)))
     }
 
-    /// Marks `job` as failed for this `reason`, unless it is already cancelled or about to end.
+    /// Marks `job` as failed for this `reason`, unless it is already aborted or about to end.
     pub fn fail(&mut self, job: JobId, reason: String) {
         self.update(job, |job| job.fail(reason));
     }
@@ -295,7 +295,7 @@ impl Jobs {
     /// # Errors
     ///
     /// - [`Refusal::UnknownJob`] if the job does not exist.
-    /// - [`Refusal::JobEnded`] if the job was cancelled, or has all its rows.
+    /// - [`Refusal::JobEnded`] if the job was aborted, or has all its rows.
     ///   Cancelling twice is not an error.
     pub fn control(&mut self, job: JobId, control: JobControl) -> Result<JobStatus, Refusal> {
         let record = self.jobs.get_mut(&job).ok_or(Refusal::UnknownJob(job))?;

@@ -241,7 +241,7 @@ impl Worker {
         }
     }
 
-    /// Drops the leases and shard readers of the jobs that have ended or were cancelled.
+    /// Drops the leases and shard readers of the jobs that have ended or were aborted.
     pub fn handle_applied(&mut self, jobs: &Jobs) {
         if self.revision != jobs.revision() {
             self.revision = jobs.revision();

@@ -1,7 +1,7 @@
 //! Postprocessors turn the tensors of a model into result rows.
 //!
 //! A job's [`OutputSpec`] selects the postprocessor. Each [`OutputKind`] has a module here. To add
-//! a kind, follow "Add a task" in `src/README.md`.
+//! a kind, follow "Add a task" in `src/inference/README.md`.
 
 pub mod answer;
 mod budget;

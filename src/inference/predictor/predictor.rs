@@ -36,7 +36,7 @@ pub trait ImageFile: Clone + Send + 'static {
     ///
     /// # Errors
     ///
-    /// The file cannot be read. The error is the outcome that the image gets instead of a row.
+    /// The file cannot be read. The image then gets an error row.
     fn read(self) -> Result<Vec<u8>, InputFailure>;
 }
 

@@ -1,7 +1,6 @@
 //! Reduces errors from libtorch and ONNX Runtime to one readable line.
 
 use dlc_model::backend::{BackendError, Runtime};
-use dlc_types::outcome::TEXT_MAX;
 
 /// The phrases by which ONNX Runtime, CUDA's libraries and WebGPU report a failed allocation. ONNX
 /// Runtime has no status code for that.
@@ -20,7 +19,6 @@ const OUT_OF_MEMORY: [&str; 8] = [
 /// The number of characters that are kept of a message, so that it fits an error row with its
 /// context. A longer message loses its middle.
 const LINE_CHARS_MAX: usize = 800;
-const _: () = assert!(LINE_CHARS_MAX < TEXT_MAX);
 
 /// Returns a message as one line, without libtorch's C++ backtrace. The end is always kept, because
 /// an execution provider, such as CUDA, names the cause only after several paths and C++

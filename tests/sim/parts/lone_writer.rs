@@ -163,7 +163,7 @@ impl Coordinator {
             format: PartFormat { model, model_record, output, table: Some(TableFormat::default()) },
             labels: None,
             target: PartTarget::Destination(area),
-            is_cancelled: false,
+            is_aborted: false,
         }
     }
 }

@@ -7,7 +7,7 @@ use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_messages::client::{JobInfo, JobStats, JobStatus, JobSummary};
 use dlc_messages::scheduler::{JobCommand, JobControl};
-use dlc_messages::timeouts::{DRAIN_TIMEOUT, KILL_GRACE};
+use dlc_messages::timeouts::KILL_GRACE;
 use dlc_os::signals::Interruptible;
 use dlc_os::terminal::{counted, detail, notice};
 use dlc_os::{parent, progress};
@@ -220,10 +220,9 @@ pub(crate) fn cancel(client: &mut Client, job: JobId) {
 /// Stops `job` from sending further calls, and waits a bounded time for the calls in flight. Errors
 /// are ignored, because the caller goes on with the rows that exist.
 pub(crate) fn await_calls(client: &mut Client, job: JobId) {
-    /// Kubernetes and Slurm kill a process 30 s after SIGTERM, and the rows must be written by
-    /// then.
+    /// The rows must be written after this wait, and before the process is killed.
     const TIME_MAX: Duration = Duration::from_secs(22);
-    const _: () = assert!(is_shorter(DRAIN_TIMEOUT, TIME_MAX) && is_shorter(TIME_MAX, KILL_GRACE));
+    const _: () = assert!(is_shorter(TIME_MAX, KILL_GRACE));
     const POLL_PERIOD: Duration = Duration::from_millis(50);
     notice(&format!(
         "waiting up to {} s for the answers that are under way; press Ctrl-C to end at once",

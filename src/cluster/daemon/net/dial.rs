@@ -22,7 +22,6 @@ use crate::system::random_bytes;
 pub(crate) const DIAL_THREADS: usize = 4;
 /// Capacity of the request channel that the `dial-N` threads share.
 pub(crate) const EXCHANGES_MAX: usize = 64;
-// The sum of these two timeouts is shorter than the state machine's own timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Number of UDP reachability probes sent to a new node.
@@ -33,8 +32,12 @@ const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// anyway.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const _: () = assert!(is_shorter(EXCHANGE_TIMEOUT, REPORT_TIMEOUT));
-// The failure detector gets the result of an exchange before it gives up.
-const _: () = assert!(is_shorter(CONNECT_TIMEOUT.saturating_add(REPLY_TIMEOUT), EXCHANGE_TIMEOUT));
+// An exchange that starts at once ends before the failure detector gives up on it.
+const _: () = {
+    let probes = UDP_PROBE_TIMEOUT.saturating_mul(UDP_PROBE_ATTEMPTS as u32);
+    let exchange = CONNECT_TIMEOUT.saturating_add(REPLY_TIMEOUT).saturating_add(probes);
+    assert!(is_shorter(exchange, EXCHANGE_TIMEOUT));
+};
 
 pub(crate) fn run(exchanges: Receiver<Exchange>, ping: PingHandle, keyring: &Keyring) {
     for Exchange { id, to, request } in exchanges {

@@ -1,6 +1,6 @@
-//! Stops the Parquet encoder of a job that was cancelled.
+//! Stops the Parquet encoder of a job that was aborted.
 //!
-//! A cancelled job still saves its finished rows, so that the next run need not compute them again.
+//! An aborted job still saves its finished rows, so that the next run need not compute them again.
 //! But an untrusted dataset can make rows very slow to encode, so that work has a time limit. At
 //! the limit, a thread that encodes one part loses its rows, and the thread of the job's writer
 //! leaves the table as if the process had been killed.
@@ -12,16 +12,16 @@ use std::time::Duration;
 use dlc_os::thread_usage::Usage;
 use parking_lot::Mutex;
 
-/// The CPU time that an encoder may use after its job was cancelled, enough for about 50,000
+/// The CPU time that an encoder may use after its job was aborted, enough for about 50,000
 /// embeddings. A limit on wall-clock time would lose rows on a slow disk or a busy machine.
 const GRACE_TIME: Duration = Duration::from_secs(4);
 
-/// The error of a thread that has used up [`GRACE_TIME`] since its job was cancelled.
+/// The error of a thread that has used up [`GRACE_TIME`] since its job was aborted.
 #[derive(Debug, thiserror::Error)]
 #[error("the job was cancelled")]
 pub(super) struct Cancelled;
 
-/// Tells an encoder that its job was cancelled, even while it encodes files on several threads.
+/// Tells an encoder that its job was aborted, even while it encodes files on several threads.
 /// Clones share the signal and the grace time.
 #[derive(Clone, Default)]
 pub(super) struct Cancellation {
@@ -33,7 +33,7 @@ pub(super) struct Cancellation {
 /// Charges the CPU time of one thread to the grace time of a [`Cancellation`].
 pub(super) struct Meter<'a> {
     cancellation: &'a Cancellation,
-    /// The thread's CPU time at the previous check, if the job was cancelled by then.
+    /// The thread's CPU time at the previous check, if the job was aborted by then.
     checked_at: Option<Duration>,
 }
 
@@ -49,7 +49,7 @@ impl Cancellation {
 }
 
 impl Meter<'_> {
-    /// Fails once [`GRACE_TIME`] has been spent since the job was cancelled.
+    /// Fails once [`GRACE_TIME`] has been spent since the job was aborted.
     pub(super) fn check(&mut self) -> Result<(), Cancelled> {
         if !self.cancellation.is_requested.load(Ordering::Relaxed) {
             return Ok(());

@@ -77,7 +77,7 @@ impl JobFileThread {
             JobFileContent::Part(_) => upload.format.table.is_some(),
             JobFileContent::Page { .. } | JobFileContent::Settled(_) => false,
         };
-        // A job that was cancelled because its model is lost must still be able to end.
+        // A job that was aborted because its model is lost must still be able to end.
         let ends_cancelled_job = match &upload.file.content {
             JobFileContent::Summary(summary) => !summary.is_complete,
             _ => false,

@@ -80,8 +80,8 @@ impl PartThreads {
         }
     }
 
-    /// Gives each running thread of the cancelled `job` a few more seconds of CPU time to encode
-    /// its part, because a cancelled job still saves its finished rows. This includes the job's
+    /// Gives each running thread of the aborted `job` a few more seconds of CPU time to encode
+    /// its part, because an aborted job still saves its finished rows. This includes the job's
     /// threads for which the coordinator has already stopped waiting.
     pub(crate) fn limit(&self, job: JobId) {
         for part in self.running.iter().filter(|part| part.job == job) {
@@ -107,7 +107,7 @@ impl PartThread {
             self.encoder.labels = self.uploader.read_labels(&order.format.output, file);
             // Unreadable labels are tolerated once the job is stopped, so that a job that has
             // failed because its model is unreadable still keeps its rows.
-            if self.encoder.labels.is_none() && !order.is_cancelled {
+            if self.encoder.labels.is_none() && !order.is_aborted {
                 let name = &file.blob.name;
                 return Err(PartFailure::Upload(format!("cannot read the labels in {name}")));
             }

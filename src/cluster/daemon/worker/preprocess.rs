@@ -62,7 +62,7 @@ struct OpenTask {
     preparation: Preparation,
     spec: Arc<DecodeSpec>,
     /// The job-wide index of each input that is not decoded yet. If two inputs have the same key,
-    /// the earlier input gets no outcome, and the coordinator assigns it again.
+    /// the earlier input gets no result, and the coordinator assigns it again.
     awaited: BTreeMap<InputKey, u32>,
     /// The task's inputs whose reads have not begun.
     unread: VecDeque<TaskInput>,

@@ -93,7 +93,7 @@ pub struct PartOrder {
     pub target: PartTarget,
     /// Whether the job was cancelled or has failed. Encoding then has a time limit, and goes ahead
     /// even if the names of the labels cannot be read.
-    pub is_cancelled: bool,
+    pub is_aborted: bool,
 }
 
 impl PartOrder {
@@ -136,8 +136,8 @@ pub struct PartReport {
 pub enum PartFailure {
     /// The rows of these inputs are lost, because their worker has restarted or does not answer.
     RowsLost(Vec<Range<u32>>),
-    /// The rows do not fit their columns, or encoding them has exceeded the time limit for a
-    /// cancelled job.
+    /// The rows do not fit their columns, or encoding them has exceeded the time limit for an
+    /// aborted job.
     Encoding(String),
     /// The worker cannot write to the destination.
     Destination(String),

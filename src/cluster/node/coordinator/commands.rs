@@ -188,8 +188,8 @@ impl Coordinator {
         if let Err(refusal) = self.validate_change(ctx, &request) {
             return send_reply(ctx, to, Reply::Refused(refusal));
         }
-        // The finished tasks that wait for a log entry are proposed before these commands. A
-        // cancelled job takes no more rows, and to a new job those rows would look like a lead.
+        // The finished tasks that wait for a log entry are proposed before these commands. An
+        // aborted job takes no more rows, and to a new job those rows would look like a lead.
         if let Change::Job(
             JobCommand::Control { .. } | JobCommand::CancelAll | JobCommand::Submit { .. },
         ) = request

@@ -101,7 +101,7 @@ impl Coordinator {
             format: job.part_format(),
             labels: self.locate_labels(ctx, job),
             target,
-            is_cancelled: job.is_aborted(),
+            is_aborted: job.is_aborted(),
         })
     }
 
@@ -119,7 +119,7 @@ impl Coordinator {
                 continue;
             }
             *unanswered += 1;
-            order.is_cancelled = ctx.state.jobs.job(*job).is_none_or(|job| job.is_aborted());
+            order.is_aborted = ctx.state.jobs.job(*job).is_none_or(|job| job.is_aborted());
             send_to_worker(ctx, node, SchedulerMessage::WritePart(order.clone()));
         }
         for (id, failure) in lost {

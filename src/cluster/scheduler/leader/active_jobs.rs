@@ -1,6 +1,6 @@
 //! All unfinished jobs on the leader, and what depends on more than one of them.
 //!
-//! A job that is not cancelled is *running*, even while it is paused. A cancelled job gets no task,
+//! A job that is not aborted is *running*, even while it is paused. An aborted job gets no task,
 //! but stays until its rows are stored.
 
 use std::collections::BTreeMap;
@@ -44,19 +44,19 @@ impl ActiveJobs {
     }
 
     pub(crate) fn get_running(&self, job: JobId) -> Option<&ActiveJob> {
-        self.get(job).filter(|active| !active.is_cancelled())
+        self.get(job).filter(|active| !active.is_aborted())
     }
 
     pub(crate) fn get_running_mut(&mut self, job: JobId) -> Option<&mut ActiveJob> {
-        self.get_mut(job).filter(|active| !active.is_cancelled())
+        self.get_mut(job).filter(|active| !active.is_aborted())
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &ActiveJob> + Clone {
-        self.0.values().filter(|active| !active.is_cancelled())
+        self.0.values().filter(|active| !active.is_aborted())
     }
 
     pub(crate) fn running_mut(&mut self) -> impl Iterator<Item = &mut ActiveJob> {
-        self.0.values_mut().filter(|active| !active.is_cancelled())
+        self.0.values_mut().filter(|active| !active.is_aborted())
     }
 
     pub(crate) fn unpaused(&self) -> impl Iterator<Item = &ActiveJob> {

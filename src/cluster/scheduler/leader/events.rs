@@ -130,7 +130,7 @@ impl Scheduler {
 
     fn handle_result(&mut self, now: Time, state: &Jobs, node: &NodeId, report: TaskReport) {
         let Some(task) = self.nodes.record_mut(node).finish_task(now, &report) else { return };
-        // The job may have been cancelled, or have ended without this task.
+        // The job may have been aborted, or have ended without this task.
         let Some(active) = self.jobs.get_running_mut(task.job()) else { return };
         let job = state.job(task.job()).expect("an active job is in the log");
         let finished = active.handle_result(now, job, &self.nodes, node, &task, &report);

@@ -151,7 +151,7 @@ impl ActiveJob {
         self.phase == Phase::Paused
     }
 
-    pub(crate) fn is_cancelled(&self) -> bool {
+    pub(crate) fn is_aborted(&self) -> bool {
         self.phase == Phase::Aborted
     }
 

@@ -101,7 +101,7 @@ impl Output {
         self.settled.forget_stored(job);
     }
 
-    /// Drops the settled rows, because a cancelled job accepts no further row.
+    /// Drops the settled rows, because an aborted job accepts no further row.
     pub(crate) fn cancel(&mut self) {
         self.settled = SettledRows::default();
     }
@@ -168,7 +168,7 @@ impl Output {
             return true;
         }
         let Some(writing) = &job.writing else { return false };
-        // Wait until a cancelled job has released the table lease, so that the next run need not
+        // Wait until an aborted job has released the table lease, so that the next run need not
         // wait for it.
         if job.is_aborted() {
             return true;

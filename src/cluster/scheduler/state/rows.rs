@@ -90,7 +90,7 @@ impl Job {
             }
             new_rows += self.done.gaps(inputs).map(|gap| gap.len() as u64).sum::<u64>();
         }
-        // The table of a cancelled job may be closed as soon as the job's known rows are in it.
+        // The table of an aborted job may be closed as soon as the job's known rows are in it.
         if self.is_aborted() && new_rows > 0 {
             return false;
         }

@@ -122,7 +122,7 @@ impl Job {
         event: &WriterEvent,
         uptime: Duration,
     ) -> bool {
-        // Closing deletes the remaining parts, whose rows only a cancelled job may lose.
+        // Closing deletes the remaining parts, whose rows only an aborted job may lose.
         let may_close = self.is_aborted() || self.has_written_all_rows();
         let Some(writing) = &mut self.writing else { return false };
         // An event may be committed after its writer was replaced, or be proposed twice.

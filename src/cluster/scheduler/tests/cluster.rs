@@ -558,8 +558,8 @@ impl Cluster {
                 for task in &tasks {
                     let added = jobs.record_rows(task);
                     // Only another leader or a cancellation can make a proposed row needless.
-                    let is_cancelled = jobs.job(task.job).is_some_and(|job| job.is_aborted());
-                    assert!(added > 0 || self.term > Term(1) || is_cancelled, "{task:?}");
+                    let is_aborted = jobs.job(task.job).is_some_and(|job| job.is_aborted());
+                    assert!(added > 0 || self.term > Term(1) || is_aborted, "{task:?}");
                 }
             }
             JobCommand::CommitPart(part) => assert!(jobs.commit_part(&part)),

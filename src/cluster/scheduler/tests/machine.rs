@@ -179,7 +179,7 @@ pub(super) fn part_order(
         format,
         labels: None,
         target: PartTarget::Destination(area),
-        is_cancelled: false,
+        is_aborted: false,
     }
 }
 

@@ -23,9 +23,9 @@ use crate::state::{Job, Jobs};
 /// How often the rows are compared with the Raft log, to free those that are no longer needed.
 const PRUNING_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for writing a part to the destination, to which one second per MiB is added. The
-/// same limit applies to an upload to SDFS once its job is cancelled.
+/// same limit applies to an upload to SDFS once its job is aborted.
 const STAGING_TIME_MAX: Duration = Duration::from_secs(45);
-/// An upload for a job that is not cancelled gets this multiple of the time limit for a write to
+/// An upload for a job that is not aborted gets this multiple of the time limit for a write to
 /// the destination. Giving up the upload loses its rows, and the link may only be slow.
 const UPLOAD_TIME_FACTOR: u32 = 12;
 
@@ -76,7 +76,7 @@ impl RunningWrite {
         let cause = format!("a part is still not written after {} s", elapsed.as_secs());
         match order.target {
             PartTarget::Destination(_) => Some(PartFailure::Destination(cause)),
-            PartTarget::Sdfs(_) if !order.is_cancelled && elapsed < UPLOAD_TIME_FACTOR * limit => {
+            PartTarget::Sdfs(_) if !order.is_aborted && elapsed < UPLOAD_TIME_FACTOR * limit => {
                 None
             }
             PartTarget::Sdfs(_) => Some(PartFailure::Upload(cause)),

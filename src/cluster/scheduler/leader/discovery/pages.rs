@@ -114,7 +114,7 @@ impl Pages {
     /// still be leased. `capacity` is as for [`Pages::catch_up`].
     pub(super) fn next_to_load(&self, job: &Job, leasable: usize, capacity: usize) -> Option<u32> {
         job.inputs.listing()?;
-        // Logged rows lack their names, so even a cancelled job needs their pages to seal them.
+        // Logged rows lack their names, so even an aborted job needs their pages to seal them.
         if let Some(page) = pages_with_logged_rows(job).find(|page| !self.has(job, page)) {
             return Some(page.start);
         }

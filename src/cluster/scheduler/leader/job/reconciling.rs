@@ -30,7 +30,7 @@ impl ActiveJob {
         self.discovery.plan_load(ctx, needed_page);
         self.output.plan(ctx, self.discovery.pages(), &self.leases);
         self.discovery.plan_listing(ctx, &self.source);
-        if self.is_cancelled() {
+        if self.is_aborted() {
             return;
         }
         match ctx.nodes.grace_end().filter(|end| ctx.now < *end) {

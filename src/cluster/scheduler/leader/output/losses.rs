@@ -100,7 +100,7 @@ impl Losses {
         let lost_page =
             self.needed_page.filter(|blob| self.has_lasted(now, *blob, FAILURE_PATIENCE));
         if job.is_aborted() {
-            // A cancelled job only waits for its rows to be stored. That needs the names of their
+            // An aborted job only waits for its rows to be stored. That needs the names of their
             // inputs, so the rows of a lost page are dropped.
             return lost_page.map(drop_rows).into_iter().collect();
         }

@@ -47,7 +47,7 @@ fn take_bytes(rows: impl Iterator<Item = Row>, bytes_max: usize) -> Vec<Row> {
 /// Logged rows are safe already, so they can wait for that.
 pub(super) fn logged_part(job: &Job, pages: &Pages) -> Option<JobFileContent> {
     let is_complete = |page: &Range<u32>| job.next_without_row(page.start) >= page.end;
-    // A cancelled job keeps the rows that it has, although their pages will never be complete.
+    // An aborted job keeps the rows that it has, although their pages will never be complete.
     let page = pages_with_logged_rows(job)
         .find(|page| (job.is_aborted() || is_complete(page)) && pages.has(job, page))?;
     let rows = logged_rows(job, pages, page, PART_BYTES as usize);
@@ -70,7 +70,7 @@ fn file_of_rows(job: &Job, rows: Vec<Row>) -> JobFileContent {
 
 /// Returns the job's summary, if the job can end.
 pub(super) fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
-    // Once the job has ended, nothing would compute the rows of a lost part again. A cancelled
+    // Once the job has ended, nothing would compute the rows of a lost part again. An aborted
     // job computes nothing anyway.
     if !job.may_end() || (losses.has_lost_part(job) && !job.is_aborted()) {
         return None;

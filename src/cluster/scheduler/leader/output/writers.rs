@@ -44,7 +44,7 @@ const _: () = assert!(is_shorter(WRITER_PAUSE_MAX, EVIDENCE_TIME));
 const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 /// How often a new leader checks whether it knows all nodes that may write.
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a cancelled job waits for a writer that can close its table, before it ends anyway.
+/// How long an aborted job waits for a writer that can close its table, before it ends anyway.
 const CLOSING_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a job waits for a destination that does not work.
 const OUTAGE_MAX: Duration = Duration::from_secs(60 * 60);
@@ -63,7 +63,7 @@ pub(super) struct Supervisor {
     failing: Option<(u32, Time)>,
     /// The generations that were replaced for failing or stalling, since a part was last written.
     replaced: BTreeSet<u32>,
-    /// Since when a cancelled job has had no working writer.
+    /// Since when an aborted job has had no working writer.
     without_writer_since: Option<Time>,
     /// Why each node cannot use the destination, since a part was last written.
     denials: BTreeMap<NodeId, String>,
@@ -169,8 +169,8 @@ impl<'a> WriterView<'a> {
         JobCommand::Writer { job: self.job.id, generation: self.generation, event }
     }
 
-    /// Returns the next of the two commands that abandon the job. The first fails the job, which
-    /// also marks it as cancelled. The second records that its table is closed, without a summary.
+    /// Returns the next of the two commands that abandon the job. The first fails the job. The
+    /// second records that its table is closed, without a summary.
     fn give_up(&self, reason: &str) -> JobCommand {
         if self.job.is_aborted() {
             self.log(WriterEvent::Closed(None))
@@ -256,7 +256,7 @@ impl Supervisor {
         if job.is_table_of_upload() {
             return self.propose(now, view.give_up(TABLE_OF_UPLOAD), ctx.outbox);
         }
-        // An older job that was cancelled may still be closing this destination. Its renewals of
+        // An older job that was aborted may still be closing this destination. Its renewals of
         // the table lease would get this job refused.
         let is_queued = view.generation == 0
             && state.writing_to(&view.parts.root).next().is_some_and(|first| first.id != job.id);
@@ -348,7 +348,7 @@ impl Supervisor {
         self.replace_after_patience(now, view, outbox)
     }
 
-    /// Returns whether a cancelled job must end without its writer. It must end even if its
+    /// Returns whether an aborted job must end without its writer. It must end even if its
     /// destination never works again (guarantee P19).
     fn must_close(&mut self, now: Time, view: &WriterView, outbox: &mut Outbox) -> bool {
         // A new writer would have nothing to close.

@@ -8,8 +8,9 @@
 //! workers, and `crash_points` stops a node at each step of such a part. `slow_storage`, `costs`
 //! and `damage` give a lone writer a throttled storage, many parts, and damaged parts. `mounts` has
 //! the inspections, and the nodes that have a disk of their own at the destination. `outages` has
-//! the destinations that stop working for good.
+//! the destinations that stop working for good, and `accidents` what no random night causes.
 
+mod accidents;
 mod checks;
 mod costs;
 mod crash_points;

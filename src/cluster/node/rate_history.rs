@@ -101,4 +101,14 @@ mod tests {
         assert_eq!(marks_after(WINDOW), [takeover]);
         assert_eq!(marks_after(WINDOW + SAMPLE_PERIOD), []);
     }
+
+    #[test]
+    fn only_the_newest_marks_are_kept() {
+        let mut history = RateHistory::default();
+        for number in 0..=MARKS_MAX as u64 {
+            history.mark(Time(number), MarkKind::Failure, &test_fixtures::node("n0"));
+        }
+        assert_eq!(history.marks.len(), MARKS_MAX);
+        assert_eq!(history.marks[0].0, Time(1));
+    }
 }

@@ -1,6 +1,8 @@
 //! Tests of a single node with an in-memory disk. The simulator covers larger clusters.
 
 mod model_files;
+mod recovery;
+mod refusals;
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -43,7 +43,7 @@ mod leases;
 mod nodes;
 mod outbox;
 mod output;
-mod proposals;
+pub(crate) mod proposals;
 mod readers;
 mod retries;
 mod source_health;

@@ -332,7 +332,7 @@ impl PartIndex {
 
 #[cfg(test)]
 mod tests {
-    use dlc_types::parts::Identity;
+    use dlc_types::parts::{Identity, IdentityKind};
     use dlc_types::source::kept::{KeptColumn, KeptType};
     use dlc_types::source::listing::{ListedFile, Locator};
 
@@ -397,5 +397,47 @@ mod tests {
         };
         assert!(announces(110 << 20));
         assert!(!announces(200 << 20));
+    }
+
+    #[test]
+    fn an_index_that_does_not_fit_its_part_is_refused() {
+        let row = |kind| Row {
+            index: 0,
+            file: String::new(),
+            truth: None,
+            kept: None,
+            outcome: Outcome::Error(String::new()),
+            identity: Some(Identity { number: 1, ..Identity::new(kind, b"a") }),
+        };
+        let index = |kind| PartIndex::new(&[row(kind)], SourceColumns::default(), Lengths::None);
+        let read = |head: &[u8]| PartIndex::of_head(head, FILE_BYTES).err();
+        let mut head = forge_head(&index(IdentityKind::File), None);
+        assert_eq!(read(&head), None);
+        // The digest of the index is the last field of the header.
+        head[INDEX_START - 1] ^= 1;
+        assert_eq!(read(&head), Some(DamagedPart::Changed));
+        // A shard is looked up, but has no row.
+        assert_eq!(
+            read(&forge_head(&index(IdentityKind::Shard), None)),
+            Some(DamagedPart::Changed)
+        );
+        // Someone has copied a part from SDFS into the table.
+        head[HEADER_START..][..STORED_MAGIC.len()].copy_from_slice(&STORED_MAGIC);
+        assert_eq!(read(&head), Some(DamagedPart::NoIndex));
+        // The Parquet data has fewer rows than the index.
+        assert_eq!(index(IdentityKind::File).complete(Vec::new()), Err(DamagedPart::Changed));
+    }
+
+    #[test]
+    fn embeddings_of_two_lengths_are_mixed() {
+        assert_eq!(Lengths::Equal(3).merge(Lengths::Equal(4)), Lengths::Mixed);
+    }
+
+    #[test]
+    fn the_index_of_a_part_in_sdfs_must_have_an_entry_for_each_row() {
+        let outcome = Outcome::Error(String::new());
+        let row =
+            Row { index: 0, file: "a".into(), truth: None, kept: None, outcome, identity: None };
+        assert_eq!(StoredIndex::take_from(&mut [row]).complete(Vec::new()), None);
     }
 }

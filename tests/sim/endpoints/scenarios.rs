@@ -174,3 +174,10 @@ fn a_local_job_keeps_half_of_its_rate_beside_the_fastest_server() {
     let [alone, beside] = [false, true].map(rows_of_local_job);
     assert!(2 * beside >= alone, "{beside} rows instead of {alone}");
 }
+
+#[test]
+fn a_job_says_that_it_awaits_a_slow_server() {
+    let mut scenario = start_job(|_, _| Server::Answers(seconds(100)));
+    let problem = job_after(&mut scenario, seconds(30)).info.problem.expect("a problem");
+    assert!(problem.contains("awaits answers from its server"), "{problem}");
+}

@@ -20,13 +20,13 @@ use crate::io::{NodeEvent, RequestToken};
 const USER_FILES: [&str; 3] = ["models/0123456789abcdef.png", "models/mine.onnx", "x0.png"];
 
 /// Returns the names of a manifest and of weights with these contents.
-fn files(manifest: &str, weights: &str) -> [FileName; 2] {
+pub(super) fn files(manifest: &str, weights: &str) -> [FileName; 2] {
     [(manifest, "toml"), (weights, "onnx")]
         .map(|(content, extension)| FileName::for_model(Digest::of(content.as_bytes()), extension))
 }
 
 impl Cluster {
-    fn with_user_files() -> Cluster {
+    pub(super) fn with_user_files() -> Cluster {
         let mut cluster = Cluster::new(&[]);
         cluster.handle(NodeEvent::PrepareJoin { cluster: ClusterId(1), bootstrap: true });
         USER_FILES.iter().for_each(|file| cluster.put(&name(file)));
@@ -44,7 +44,7 @@ impl Cluster {
         upload(file.as_str(), blob, &[0])
     }
 
-    fn put(&mut self, file: &FileName) {
+    pub(super) fn put(&mut self, file: &FileName) {
         let uploaded = self.upload(file);
         let reply = self.change(CatalogCommand::Put(vec![uploaded]));
         assert!(matches!(reply, Reply::Located(_)), "{reply:?}");
@@ -74,7 +74,7 @@ impl Cluster {
         self.change(PublicationCommand::End(id));
     }
 
-    fn publish(&mut self, name: &str, files: &[FileName; 2]) {
+    pub(super) fn publish(&mut self, name: &str, files: &[FileName; 2]) {
         let id = self.begin(files);
         self.finish(id, name, files);
     }

@@ -123,3 +123,74 @@ impl From<JobV4> for Cow<'_, Job> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dlc_messages::client::JobStatus;
+    use dlc_types::outcome::Outcome;
+
+    use super::*;
+
+    /// Returns a running job without rows. `tests/cluster/upgrade.rs` reads a real snapshot.
+    fn running() -> JobV4 {
+        let job = crate::tests::one_job(2, 1).job(JobId(0)).cloned().unwrap();
+        JobV4 {
+            id: job.id,
+            spec: job.spec,
+            model: job.model,
+            submitted: job.submitted,
+            completed: Default::default(),
+            accuracy: Default::default(),
+            warnings: Default::default(),
+            paused: Default::default(),
+            cancelled: Default::default(),
+            failure: Default::default(),
+            inputs: job.inputs,
+            total: Default::default(),
+            done: Default::default(),
+            sealed: Default::default(),
+            parts: Default::default(),
+            writing: Default::default(),
+            drop_count: Default::default(),
+            canaries: Default::default(),
+            rows: Default::default(),
+            prefixes: Default::default(),
+            allocated: Default::default(),
+            row_count: Default::default(),
+            errors: Default::default(),
+            error_causes: Default::default(),
+            submitted_uptime: Default::default(),
+            last_row_uptime: Default::default(),
+            progress_uptime: Default::default(),
+            latency: Default::default(),
+            task_times: Default::default(),
+            stages: Default::default(),
+            largest_task: Default::default(),
+            throughput: Default::default(),
+            skipped_by_upload: Default::default(),
+            held: Default::default(),
+            rate_window_start: Default::default(),
+            choices: Default::default(),
+        }
+    }
+
+    #[test]
+    fn the_four_fields_become_one_status() {
+        let status = |old: JobV4| Cow::<Job>::from(old).status(true);
+        assert_eq!(status(JobV4 { paused: true, ..running() }), JobStatus::Paused);
+        let cancelled = || JobV4 { paused: true, cancelled: true, ..running() };
+        assert_eq!(status(cancelled()), JobStatus::Cancelled);
+        let completed = Some(WallTime(1));
+        let failed = JobV4 { failure: Some("why".into()), completed, ..cancelled() };
+        let job = Cow::<Job>::from(failed);
+        assert_eq!((job.failure(), job.ended_at()), (Some("why"), completed));
+    }
+
+    #[test]
+    fn a_logged_row_keeps_its_meaning() {
+        // This is how release 0.4 has encoded its seventh variant.
+        let old: OutcomeV4 = dlc_types::decode(&dlc_types::encode(&(6_u32, "empty"))).unwrap();
+        let job = Cow::<Job>::from(JobV4 { rows: [(1, old)].into(), ..running() });
+        assert_eq!(job.rows[&1], Outcome::Undecodable("empty".into()));
+    }
+}

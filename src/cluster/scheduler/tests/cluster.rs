@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_messages::FRAME_MAX;
-use dlc_messages::client::{JobInfo, JobStats};
+use dlc_messages::client::{JobInfo, JobStats, Refusal};
 use dlc_messages::scheduler::held::PartReport;
 use dlc_messages::scheduler::writer::WriterEvent;
 use dlc_messages::scheduler::{JobCommand, SchedulerMessage};
@@ -82,6 +82,8 @@ pub(super) struct Cluster {
     pub(super) dataset: Dataset,
     /// The files that have no replica.
     pub(super) lost: BTreeSet<BlobId>,
+    /// Whether SDFS refuses the files of the leader.
+    pub(super) is_sdfs_full: bool,
     /// The least time between two steps. A long tick makes a large run cheap.
     pub(super) tick: Duration,
     /// The number of steps between two checks of the invariants, which visit every lease.
@@ -123,6 +125,7 @@ impl Cluster {
             rng: Rng::new(seed),
             dataset: Dataset::default(),
             lost: BTreeSet::new(),
+            is_sdfs_full: false,
             tick: Duration::ZERO,
             check_interval: 1,
             step_count: 0,
@@ -487,6 +490,10 @@ impl Cluster {
 
     /// Stores a file of the leader in SDFS, and commits it.
     fn store(&mut self, file: JobFile) {
+        if self.is_sdfs_full {
+            let refusal = Err(Refusal::Busy);
+            return self.with_leader(|leader, now, _| leader.handle_stored(now, &file, refusal));
+        }
         let mut uploaded = self.next_file();
         match &file.content {
             JobFileContent::Page { files, .. } => {

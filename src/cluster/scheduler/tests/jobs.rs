@@ -6,16 +6,23 @@ use std::time::Duration;
 
 use dlc_messages::client::{JobStats, JobStatus, Refusal};
 use dlc_messages::results::LoggedPart;
+use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
+use dlc_messages::scheduler::writer::WriterEvent;
 use dlc_messages::scheduler::{FinishedTask, HeldByTask, JobControl, LoggedRow};
 use dlc_types::job::{JobSpec, OutputSpec};
 use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::outcome::Outcome;
 use dlc_types::part_format::PartKind;
+use dlc_types::parts::{Opened, PartsSummary, RunSummary};
+use dlc_types::source::listing::{Cursor, CursorId, Findings};
 use dlc_types::source::omissions::Tally;
-use dlc_types::{JobId, UploadedFile, WallTime};
-use test_fixtures::{inputs, model, model_name, node};
+use dlc_types::source::selection::Selection;
+use dlc_types::{Digest, JobId, Time, UploadedFile, WallTime};
+use test_fixtures::{blob, inputs, model, model_name, node};
 
+use super::cluster::table_job;
 use super::{one_job, prediction, spec, start};
+use crate::leader::proposals::Proposals;
 use crate::state::{Inputs, Jobs, MODELS_MAX, StoredInputs, UNFINISHED_INPUTS_MAX};
 
 fn finished(job: u64, elapsed: Duration, rows: Vec<(u32, Outcome)>) -> FinishedTask {
@@ -324,4 +331,134 @@ fn history_is_bounded() {
     }
     assert_eq!(jobs.jobs().next().unwrap().id, JobId(2));
     assert_eq!(jobs.jobs().count(), crate::state::HISTORY_MAX);
+}
+
+/// Returns the last page of the root, which has `count` inputs.
+fn last_page(count: u32) -> LoggedSplit {
+    LoggedSplit {
+        job: JobId(0),
+        id: CursorId::ROOT,
+        cursor: Cursor::default(),
+        count,
+        content: SplitContent::Page { number: 0, file: None },
+        findings: Findings::default(),
+        lister: None,
+    }
+}
+
+fn listed_job(spec: JobSpec) -> Jobs {
+    let mut jobs = Jobs::default();
+    start(&mut jobs, spec, Inputs::selected("/data", Selection::default()));
+    jobs
+}
+
+fn failure(jobs: &Jobs) -> &str {
+    jobs.job(JobId(0)).unwrap().failure().expect("the job has failed")
+}
+
+#[test]
+fn the_first_cause_of_a_failure_stays() {
+    let mut jobs = one_job(3, 1);
+    jobs.fail(JobId(0), "first".into());
+    jobs.fail(JobId(0), "second".into());
+    assert_eq!(failure(&jobs), "first");
+}
+
+#[test]
+fn a_command_for_another_kind_of_job_changes_nothing() {
+    let mut jobs = one_job(3, 1);
+    let before = jobs.job(JobId(0)).cloned();
+    assert!(!jobs.add_split(&last_page(5)));
+    assert!(!jobs.drop_rows(JobId(0), blob(9, 9)));
+    for job in [JobId(0), JobId(9)] {
+        jobs.apply_writer_event(job, 0, &WriterEvent::Closed(None));
+    }
+    assert_eq!(jobs.job(JobId(0)).cloned(), before);
+}
+
+#[test]
+fn a_dataset_without_images_names_a_file_that_was_skipped() {
+    let mut jobs = listed_job(spec("lenet"));
+    let mut page = last_page(0);
+    page.findings.skipped.files.add(".dcm", "scan.dcm");
+    jobs.add_split(&page);
+    assert!(failure(&jobs).ends_with("Other files were skipped, such as scan.dcm"));
+}
+
+#[test]
+fn a_job_fails_before_the_indexes_of_its_inputs_overflow() {
+    let mut jobs = listed_job(spec("lenet"));
+    let next = Cursor::at([1].into());
+    let mut first = last_page(u32::MAX);
+    first.findings.next = Some(next.clone());
+    assert!(jobs.add_split(&first));
+    let content = SplitContent::Page { number: 1, file: None };
+    assert!(!jobs.add_split(&LoggedSplit { cursor: next, content, ..last_page(1) }));
+    assert!(failure(&jobs).ends_with("split it into several jobs"), "{}", failure(&jobs));
+}
+
+/// Returns a job whose table is open.
+fn open_table_job() -> Jobs {
+    let mut jobs = listed_job(table_job(None, None));
+    jobs.apply_writer_event(JobId(0), 0, &WriterEvent::Assigned(node("n0")));
+    jobs.apply_writer_event(JobId(0), 1, &WriterEvent::Opened(Opened::default()));
+    jobs
+}
+
+#[test]
+fn a_closed_table_gets_no_more_rows_so_that_its_job_can_end() {
+    let mut jobs = open_table_job();
+    jobs.add_split(&last_page(2));
+    let held = HeldByTask { inputs: (0..2).into(), errors: 1.into(), bytes: 10 };
+    jobs.record_rows(&FinishedTask { held, ..finished(0, Duration::ZERO, Vec::new()) });
+    jobs.fail(JobId(0), "the disk is gone".into());
+    jobs.apply_writer_event(JobId(0), 1, &WriterEvent::Closed(None));
+    assert_eq!((stats(&jobs, 0).count, stats(&jobs, 0).errors), (0, 0));
+    assert!(jobs.complete(JobId(0), WallTime(0)));
+}
+
+#[test]
+fn a_run_fails_if_its_table_shows_that_the_dataset_has_no_images() {
+    let mut jobs = open_table_job();
+    // The listing has found only an empty directory, which the writer does not count.
+    let mut page = last_page(0);
+    page.findings.unchanged = 1;
+    jobs.add_split(&page);
+    let run = Some(RunSummary::default().into());
+    let table = PartsSummary { rows: 5, errors: 0, fingerprint: Digest::of(b""), run, bytes: 9 };
+    jobs.apply_writer_event(JobId(0), 1, &WriterEvent::Closed(Some(table)));
+    assert!(failure(&jobs).starts_with("the dataset has no images"), "{}", failure(&jobs));
+}
+
+#[test]
+fn only_the_last_removed_models_are_remembered() {
+    let mut jobs = Jobs::default();
+    for number in 0..=MODELS_MAX {
+        let model = model(&format!("m{number}"));
+        jobs.publish(model.clone());
+        jobs.remove_model(&model.name);
+    }
+    assert_eq!(jobs.removed_models().len(), MODELS_MAX);
+    assert_eq!(jobs.removed_models()[0], model_name("m1"));
+}
+
+#[test]
+fn a_log_entry_has_a_bounded_number_of_rows() {
+    let mut proposals = Proposals::default();
+    for _ in 0..10 {
+        let rows = (0..1_024).map(|input| (input, prediction("a"))).collect();
+        proposals.add_task(Time(0), finished(0, Duration::ZERO, rows));
+    }
+    let entries = std::iter::from_fn(|| proposals.take_tasks());
+    assert_eq!(Vec::from_iter(entries.map(|tasks| tasks.len())), [8, 2]);
+}
+
+#[test]
+fn a_snapshot_without_the_inputs_of_a_job_is_refused() {
+    let mut bytes = dlc_types::encode(&one_job(3, 1));
+    // The index of the job's list is followed by the history, the next id and the revision.
+    let index = bytes.len() - 3 * 8 - 4;
+    bytes[index] = 1;
+    let error = dlc_types::decode::<Jobs>(&bytes).unwrap_err().to_string();
+    assert!(error.contains("lacks the input list of job 0"), "{error}");
 }

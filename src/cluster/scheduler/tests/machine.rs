@@ -41,6 +41,8 @@ pub(super) struct Settings {
     pub(super) waited: Duration,
     /// The row of every input. If `None`, it has the node's name and the input's [`label`].
     pub(super) row: Option<Outcome>,
+    /// Unless this is 0, each task leaves its inputs unfinished, with this many tiles.
+    pub(super) regions_left: u32,
     pub(super) faults: Vec<Fault>,
     /// What the node finds at `/data`, unless it is the right directory.
     pub(super) access: Option<Access>,
@@ -58,6 +60,7 @@ impl Default for Settings {
             read_time: Duration::from_millis(10),
             waited: Duration::ZERO,
             row: None,
+            regions_left: 0,
             faults: Vec::new(),
             access: None,
             disk: Disk::default(),
@@ -93,6 +96,8 @@ pub(super) enum DiskKind {
     Local,
     /// A disk with a copy of the table that was made while the job ran.
     Copy,
+    /// The disk that the user sees, after a later run has taken the table lease.
+    Taken,
     /// A mount that hangs.
     Hung,
     /// A storage that answers with a transient error.
@@ -121,6 +126,7 @@ impl Disk {
         let has_lease = request.first_epoch.is_some() && self.kind != DiskKind::Local;
         let sight = match (request.first_epoch, &request.landmark) {
             (None, None) => Sight::Unknown,
+            _ if self.kind == DiskKind::Taken => Sight::Superseded,
             _ if is_shared || has_lease => Sight::Same,
             _ => Sight::Different,
         };
@@ -286,6 +292,10 @@ impl Machine {
         }
         self.last_task_end = Some(now);
         let mut result = TaskResult::new(task.id, rows, self.settings.waited);
+        if self.settings.regions_left > 0 {
+            result.unfinished = result.rows.drain(..).map(|(input, _)| input).collect();
+            result.regions_left = self.settings.regions_left;
+        }
         result.duration = now.since(started);
         result.stages.add(Stage::Inference, result.duration);
         self.worker.handle_result(now, result);

@@ -108,6 +108,8 @@ enum Command {
     /// `lose model`, `lose input N` and `lose file N` take all replicas of a file from SDFS. The
     /// pages and parts are numbered from 1, in the order in which they are stored.
     Lose(String, #[arg(optional)] u64),
+    /// `fill_sdfs` makes SDFS refuse the files that the leader stores.
+    FillSdfs,
     /// `drop TEXT...` drops the messages whose lines contain one of the texts.
     Drop(Vec<String>),
     /// `delay TEXT...` holds those messages back.
@@ -230,6 +232,7 @@ impl Runner {
             }
             Command::Fail(names, options) => self.fail(names, options)?,
             Command::Lose(kind, number) => self.lose(kind, *number)?,
+            Command::FillSdfs => self.cluster.is_sdfs_full = true,
             Command::Drop(texts) => self.transcript().patterns_to_drop.extend(texts.clone()),
             Command::Delay(texts) => self.transcript().patterns_to_delay.extend(texts.clone()),
             Command::Heal => self.heal(),
@@ -289,9 +292,10 @@ impl Runner {
     /// | `waited=TIME` | How long each task says that it has waited for files. |
     /// | `row=BYTES` | The size of each row. |
     /// | `data=…` | What the next check finds at `/data`. See [`parse_access`]. |
-    /// | `disk=shared\|local\|copy\|hung\|down` | What is at the destination. See [`DiskKind`]. |
+    /// | `regions=N` | Each task leaves its inputs unfinished, with this many tiles. |
+    /// | `disk=shared\|local\|copy\|taken\|hung\|down` | What is at the destination. See [`DiskKind`]. |
     /// | `spot=true` | The node has `--worker`. |
-    /// | `parts=unroutable\|unplaced` | Parts cannot reach SDFS, or get no place there. |
+    /// | `parts=unroutable\|unplaced\|unencodable` | Parts cannot reach SDFS, get no place there, or cannot be made. |
     fn change(
         &self,
         mut settings: Settings,
@@ -305,10 +309,12 @@ impl Runner {
                 ("read", time) => settings.read_time = time.parse::<Span>()?.0,
                 ("waited", time) => settings.waited = time.parse::<Span>()?.0,
                 ("row", bytes) => settings.row = Some(row(vec![1; bytes.parse()?])),
+                ("regions", count) => settings.regions_left = count.parse()?,
                 ("data", access) => settings.access = parse_access(access)?,
                 ("disk", "shared") => settings.disk = self.defaults.disk.clone(),
                 ("disk", "local") => settings.disk = Disk::new(DiskKind::Local),
                 ("disk", "copy") => settings.disk = Disk::new(DiskKind::Copy),
+                ("disk", "taken") => settings.disk = Disk::new(DiskKind::Taken),
                 ("disk", "hung") => settings.disk = Disk::new(DiskKind::Hung),
                 ("disk", "down") => settings.disk = Disk::new(DiskKind::Down),
                 ("spot", is_spot) => settings.is_spot = is_spot.parse()?,
@@ -317,6 +323,9 @@ impl Runner {
                 }
                 ("parts", "unplaced") => {
                     settings.part_failure = Some(PartFailure::Placement("no room".into()))
+                }
+                ("parts", "unencodable") => {
+                    settings.part_failure = Some(PartFailure::Encoding("a row is corrupt".into()))
                 }
                 _ => return Err(format!("there is no setting {key}={value}").into()),
             }
@@ -478,6 +487,7 @@ fn parse_access(text: &str) -> Result<Option<Access>> {
         "wrong" => Access::Listable(Digest::of(b"wrong")),
         "unshared" => Access::NotShared,
         "empty" => Access::Unusable("finds /data empty".into()),
+        "changed" => Access::Unconfirmed("misses the witnesses".into()),
         "hung" => Access::Unavailable("hangs".into()),
         "broken" => Access::Broken("gets the same page again".into()),
         other => return Err(format!("there is no access {other}").into()),

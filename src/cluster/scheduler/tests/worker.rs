@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use dlc_messages::scheduler::held::{HoldOrder, PartFailure, PartOrder, RowHead};
+use dlc_messages::client::{Refusal, Reply};
+use dlc_messages::model::ModelFiles;
+use dlc_messages::scheduler::held::{HoldOrder, PartFailure, PartOrder, PartTarget, RowHead};
 use dlc_messages::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion};
 use dlc_messages::scheduler::task::TaskResult;
 use dlc_messages::scheduler::{Assignment, AssignmentId};
+use dlc_messages::sdfs::Placement;
+use dlc_messages::{FRAME_MAX, frame_size};
 use dlc_types::input_result::{InputFailure, InputResult, limit_size};
 use dlc_types::job::OutputSpec;
 use dlc_types::outcome::{RESULT_BYTES_MAX, TEXT_MAX};
-use dlc_types::{InputSet, JobId, Term, Time, View, WallTime};
+use dlc_types::{InputSet, JobId, LocatedBlob, Term, Time, View, WallTime};
 use test_fixtures::{blob, inputs, model, node, row, upload};
 
 use super::machine::part_order;
@@ -161,4 +165,84 @@ fn nothing_is_cut_without_a_trace() {
     let (too_large, too_long) = (too_large.reason(), too_long.reason());
     assert!(too_large.contains("4194305 bytes"), "{too_large}");
     assert!(too_long.len() <= TEXT_MAX && too_long.ends_with("[...]"), "{too_long}");
+}
+
+#[test]
+fn an_upload_gets_more_time_than_a_destination_unless_its_job_is_aborted() {
+    let placement = Placement { blob: blob(9, 1), targets: Vec::new(), replicas: 1 };
+    let upload = PartOrder { target: PartTarget::Sdfs(placement), ..order(1) };
+    let mut worker = worker_holding(prediction("4").into());
+    assert_eq!(failure(&mut worker, &upload, 0), None);
+    assert_eq!(failure(&mut worker, &upload, 500), None);
+    let aborted = PartOrder { is_aborted: true, ..upload.clone() };
+    assert!(matches!(failure(&mut worker, &aborted, 500), Some(PartFailure::Upload(_))));
+    assert!(matches!(failure(&mut worker, &upload, 600), Some(PartFailure::Upload(_))));
+}
+
+/// After a `rebuild`, another job may get the same id.
+#[test]
+fn the_rows_of_an_earlier_job_with_the_same_id_are_never_written() {
+    let mut worker = worker_holding(prediction("4").into());
+    worker.rows.begin_task(JOB, &HoldOrder { submitted: WallTime(1), drop_count: 0 });
+    assert_eq!(failure(&mut worker, &order(1), 0), Some(PartFailure::RowsLost(order(1).inputs)));
+}
+
+#[test]
+fn a_worker_shows_only_the_rows_that_the_log_has_accepted() {
+    let worker = worker_holding(prediction("4").into());
+    let jobs = one_job(9, 1);
+    assert_eq!(worker.rows.last_rows(jobs.job(JOB).unwrap(), &node("a"), u32::MAX, 9), []);
+}
+
+#[test]
+fn a_repeated_result_does_not_allow_another_task() {
+    let mut worker = worker_holding(prediction("4").into());
+    worker.handle_result(Time(0), TaskResult::new(assignment(1, 0).id, Vec::new(), Duration::ZERO));
+    assert_eq!(poll_report(&mut worker, Time(0)).unwrap().1.status.token, 1);
+}
+
+#[test]
+fn a_report_fits_into_a_frame_however_large_its_failed_inputs_are() {
+    let mut assignment = Assignment { inputs: (0..20).into(), ..assignment(1, 0) };
+    let lease = assignment.lease.as_mut().unwrap();
+    let template = lease.described.remove(0);
+    lease.inputs = assignment.inputs.clone();
+    for index in 0..20 {
+        let head = RowHead { index, file: "x".repeat(MIB), ..template.head.clone() };
+        lease.described.push(Input { head, ..Input::clone(&template) }.into());
+    }
+    let mut worker = ready_worker();
+    let task = worker.accept(Time(0), &node("leader"), assignment, &View::default()).unwrap();
+    let rows = (0..20).map(|index| (index, Err(InputFailure::Error("bad".into())))).collect();
+    let mut result = TaskResult::new(task.id, rows, Duration::ZERO);
+    // Only a canary is not among the task's inputs, and its row does not count.
+    result.warnings.insert(99, "the canary is odd".into());
+    worker.handle_result(Time(0), result);
+    let (_, report) = poll_report(&mut worker, Time(0)).unwrap();
+    assert!(frame_size(&report) < FRAME_MAX);
+    let result = report.result.unwrap();
+    assert!(result.failures.len() == 4 && result.warnings.is_empty());
+}
+
+#[test]
+fn a_job_whose_model_has_left_sdfs_reports_that() {
+    let mut worker = Worker::new(1, Vec::new());
+    worker.handle_leader(Term(1), Some(node("leader")));
+    assert!(worker.models.next_load(Time(0), &one_job(1, 1), |_| None).is_none());
+    let status = poll_report(&mut worker, Time(0)).unwrap().1.status;
+    assert!(status.failed_models[&model("lenet").key()].reason().contains("no longer in SDFS"));
+}
+
+#[test]
+fn the_trials_of_models_are_bounded() {
+    let mut worker = Worker::new(1, Vec::new());
+    let file = LocatedBlob { blob: inputs(1).remove(0), holders: Vec::new() };
+    let mut replies = (0..17).map(|number| {
+        let key = model(&format!("m{number}")).key();
+        let weights = file.clone();
+        let files =
+            ModelFiles { key, manifest: file.clone(), weights, further_weights: Vec::new() };
+        worker.models.try_model(Time(0), files)
+    });
+    assert_eq!(replies.position(|reply| reply == Reply::Refused(Refusal::Busy)), Some(16));
 }

@@ -175,3 +175,44 @@ impl Downloads {
         changes
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JOB: JobId = JobId(0);
+
+    /// Polls the downloader, which gives each URL this `state`. Returns the URLs that have started.
+    fn poll(downloads: &mut Downloads, state: DownloadState) -> Vec<u32> {
+        let now = downloads.poll_timeout().expect("a poll is due");
+        let order = downloads.poll_order(now, JOB).expect("an order");
+        let states = vec![state; order.inputs.len()];
+        downloads.handle_report(now, DownloadReport { job: JOB, states, delay: None });
+        order.urls.into_iter().map(|(index, _)| index).collect()
+    }
+
+    #[test]
+    fn a_busy_host_leaves_room_for_others_and_gets_its_turn_later() {
+        let mut downloads = Downloads::default();
+        for index in 0..100 {
+            downloads.add(index, format!("https://busy/{index}").into());
+        }
+        downloads.add(100, "https://other/0".into());
+        let first = poll(&mut downloads, DownloadState::Pending);
+        assert_eq!(first, Vec::from_iter((0..96).chain([100])));
+        // Another node takes one of the URLs that were passed over.
+        downloads.remove(97);
+        assert_eq!(poll(&mut downloads, DownloadState::Settled), [0; 0]);
+        assert_eq!(poll(&mut downloads, DownloadState::Settled), [96, 98, 99]);
+    }
+
+    #[test]
+    fn no_url_starts_while_too_many_images_wait_for_the_model() {
+        let mut downloads = Downloads::default();
+        for index in 0..1_000 {
+            downloads.add(index, format!("https://host{index}/").into());
+        }
+        let counts = [(); 3].map(|()| poll(&mut downloads, DownloadState::Settled).len());
+        assert_eq!(counts, [256, 256, 0]);
+    }
+}

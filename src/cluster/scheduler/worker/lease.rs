@@ -282,3 +282,62 @@ impl OwnLease {
 pub(super) fn live_holders(holders: &[NodeId], view: &View) -> Vec<Member> {
     holders.iter().filter_map(|node| view.members.get(node).cloned()).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use dlc_types::source::listing::ListedFile;
+
+    use super::*;
+
+    const JOB: JobId = JobId(0);
+
+    fn locator(address: &str) -> Locator {
+        Locator::Address(address.into())
+    }
+
+    fn lease_of(addresses: &[&str]) -> OwnLease {
+        let mut lease = OwnLease::default();
+        let inputs = (0..).zip(addresses).map(|(index, address)| {
+            let file = ListedFile::new(address.to_string(), Ok(locator(address)));
+            (Arc::new(Input::listed(JOB, index, file, None)), None)
+        });
+        lease.insert(&(0..addresses.len() as u32).into(), inputs);
+        lease
+    }
+
+    #[test]
+    fn each_image_goes_to_its_own_input_and_the_last_images_are_dropped_first() {
+        let mut lease = lease_of(&["/a", "/b", "/c"]);
+        let image = |address: &str| EncodedImage(Arc::new(address.into()));
+        lease.attach_images(["/c", "/unchanged", "/a"].map(|at| (locator(at), image(at))).into());
+        let images = |lease: &OwnLease| {
+            [0, 1, 2].map(|index| lease.task_input(index, &View::default()).image)
+        };
+        assert_eq!(images(&lease), [Some(image("/a")), None, Some(image("/c"))]);
+        assert_eq!(lease.drop_images(1), 2);
+        assert_eq!(images(&lease), [Some(image("/a")), None, None]);
+    }
+
+    #[test]
+    fn a_url_that_the_downloader_has_forgotten_is_downloaded_again() {
+        let mut lease = lease_of(&["https://host/a"]);
+        let mut poll = |state| {
+            let now = lease.poll_timeout().expect("a poll is due");
+            let order = lease.poll_downloads(now, JOB).expect("an order");
+            let report = DownloadReport { job: JOB, states: vec![state], delay: None };
+            lease.handle_downloads(now, report);
+            (order.urls.len(), lease.ready.count())
+        };
+        assert_eq!(poll(DownloadState::Settled), (1, 1));
+        assert_eq!(poll(DownloadState::Missing), (0, 0));
+        assert_eq!(poll(DownloadState::Settled), (1, 1));
+    }
+
+    #[test]
+    fn a_report_that_nobody_has_ordered_is_ignored() {
+        let report = DownloadReport { job: JOB, states: vec![DownloadState::Settled], delay: None };
+        for address in ["/file", "https://host/a"] {
+            assert!(!lease_of(&[address]).handle_downloads(Time(0), report.clone()));
+        }
+    }
+}

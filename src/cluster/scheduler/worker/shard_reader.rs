@@ -194,3 +194,39 @@ fn summarize(read: &ShardRead, page: &ListedPage) -> Option<RangeSummary> {
     }
     Some(RangeSummary::of(&page.files))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use dlc_messages::scheduler::task::EncodedImage;
+    use dlc_types::source::listing::{Cursor, Locator, Source};
+    use dlc_types::{JobId, Term};
+
+    use super::*;
+
+    fn read_of(shard: u32) -> ShardRead {
+        let id = ReadId { term: Term(1), counter: shard.into() };
+        ShardRead { id, shard: CursorId(shard), cursor: Cursor::default(), needs_page: false }
+    }
+
+    fn order(shards: &[u32]) -> ReadOrder {
+        let source = Source { root: "/data".into(), selection: Arc::default(), witnesses: None };
+        let wanted = shards.iter().copied().map(read_of).collect();
+        ReadOrder { job: JobId(0), source, uploaded: None, wanted, kept: Vec::new() }
+    }
+
+    /// The leader commits the shards in order, so the job would otherwise wait for good.
+    #[test]
+    fn with_full_memory_only_an_earlier_shard_is_read() {
+        let mut reader = ShardReader::default();
+        reader.handle_order(Time(0), order(&[2]));
+        reader.poll_read().expect("a read");
+        let image = EncodedImage(vec![0; FINISHED_BYTES_MAX].into());
+        let images = vec![(Locator::Address("".into()), image)];
+        reader.handle_read(Time(0), read_of(2).id, Some(Listed { images, ..Listed::default() }));
+        reader.handle_order(Time(0), order(&[2, 3, 1]));
+        assert_eq!(reader.poll_read().map(|request| request.id), Some(CursorId(1)));
+        assert_eq!(reader.poll_read(), None);
+    }
+}

@@ -160,4 +160,10 @@ mod tests {
             assert_eq!(find_path(&input, r"may/\xe9.png").as_deref(), Some(path));
         }
     }
+
+    #[test]
+    fn a_strange_name_has_only_the_aliases_that_are_certain() {
+        assert_eq!(names(b"may/1.png", "another name"), [""; 0]);
+        assert_eq!(names(b"\xe9/\\x41/1.png", r"\xe9/\x41/1.png").len(), 2);
+    }
 }

@@ -58,3 +58,28 @@ pub(super) fn with_recent_witness(job: &Job, listing: &Listing) -> Source {
     }
     source
 }
+
+#[cfg(test)]
+mod tests {
+    use dlc_types::JobId;
+
+    use super::*;
+    use crate::tests::one_job;
+
+    #[test]
+    fn a_shard_that_has_become_empty_is_named_after_its_dataset() {
+        let jobs = one_job(1, 1);
+        let job = jobs.job(JobId(0)).unwrap();
+        let (name, cause) = describe_failure(job, &ListedPage::default());
+        assert!(name == job.spec.dataset && cause.contains("has changed"), "{name}: {cause}");
+    }
+
+    #[test]
+    fn a_store_without_witnesses_has_never_been_read() {
+        let jobs = one_job(1, 1);
+        let source =
+            Source { root: "/data".into(), selection: Default::default(), witnesses: None };
+        let failure = Some(ShardFailure { has_reached_store: false });
+        assert!(evidence(jobs.job(JobId(0)).unwrap(), &source, failure) == Evidence::NeverRead);
+    }
+}

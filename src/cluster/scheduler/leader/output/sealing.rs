@@ -93,3 +93,17 @@ pub(super) fn summary(job: &Job, losses: &Losses) -> Option<JobFileContent> {
         is_complete: !job.is_aborted(),
     })))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_row_that_crosses_the_limit_is_the_last() {
+        let outcome = test_fixtures::row([0; 100]);
+        let row =
+            Row { index: 0, file: String::new(), truth: None, kept: None, outcome, identity: None };
+        let count = |bytes_max| take_bytes(std::iter::repeat_n(row.clone(), 9), bytes_max).len();
+        assert_eq!([count(1), count(200), count(201)], [1, 2, 3]);
+    }
+}

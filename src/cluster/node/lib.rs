@@ -639,9 +639,8 @@ impl Node {
             dlc_raft::Output::ReadReady { id } => {
                 self.with_coordinator(|coordinator, ctx| coordinator.handle_read_ready(ctx, id))
             }
-            dlc_raft::Output::ReadFailed { id } => {
-                self.with_coordinator(|coordinator, ctx| coordinator.handle_read_failed(ctx, id))
-            }
+            // The coordinator has stepped down, and has told all its waiters to retry.
+            dlc_raft::Output::ReadFailed { .. } => {}
             dlc_raft::Output::Leader { term, leader } => self.handle_leader(term, leader),
         }
     }

@@ -345,14 +345,6 @@ impl Coordinator {
             send_reply(ctx, to, reply.unwrap_or_else(Reply::Refused));
         }
     }
-
-    /// Tells the senders of all requests that wait for the Raft read `id` to retry, because this
-    /// node could not confirm that it is still the leader.
-    pub(crate) fn handle_read_failed(&mut self, ctx: &mut Context, id: ReadId) {
-        for (to, _) in self.pending.take_reads(id) {
-            send_retry(ctx, to);
-        }
-    }
 }
 
 fn send_reply(ctx: &mut Context, ForwardId { server, token }: ForwardId, reply: Reply) {

@@ -77,7 +77,7 @@ impl LatencyHistogram {
                 return midpoint(*bin).clamp(self.min as f64, self.max as f64);
             }
         }
-        self.min as f64
+        unreachable!("the bins have {} queries, which include rank {rank}", self.queries)
     }
 }
 

@@ -186,9 +186,6 @@ impl Job {
             self.errors -= held.error_count();
             self.reopen(Vec::from(held.inputs));
         }
-        if !self.rows.is_empty() {
-            self.drop_logged_rows(0..u32::MAX);
-        }
     }
 
     pub(super) fn remove_part(&mut self, id: BlobId) -> Option<LoggedPart> {

@@ -61,7 +61,7 @@ impl Merging {
         if !self.merged.is_empty() {
             return editor.discard_some(&mut self.merged);
         }
-        let Some(unread) = self.groups.front_mut() else { return Ok(()) };
+        let unread = self.groups.front_mut().expect("the merging is not done");
         let batches = editor.batches.limit(DECODED_PARTS_MAX);
         batches.run(unread, &mut self.read, |name| editor.read_rows(*name))?;
         if !unread.is_empty() {

@@ -307,7 +307,7 @@ impl TableLease {
     /// Performs the next queued action, or one batch of its files. After an error that is not
     /// [repeatable](WriteError::is_repeatable), the table lease must not be used any more.
     pub(crate) fn step(&mut self, batches: Batches) -> Result<(), WriteError> {
-        let Some(mut action) = self.actions.pop_front() else { return Ok(()) };
+        let mut action = self.actions.pop_front().expect("the table lease is not idle");
         let result = self.perform(&mut action, batches);
         if result.is_err() || action.has_files() {
             self.actions.push_front(action);

@@ -87,7 +87,7 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
     let mut verdicts = verdicts.iter();
     page.files.retain_mut(|file| {
         let Some(identity) = &mut file.identity else { return true };
-        let Some(Verdict { state, claimed, known_as }) = verdicts.next() else { return true };
+        let Verdict { state, claimed, known_as } = verdicts.next().expect("the reply was checked");
         *identity = identity.below_root(root_index);
         // The table knows the input's shard under another name, which the new row must keep.
         if let Some(known) = known_as {

@@ -17,7 +17,7 @@ use crate::{Blob, BlobId, Digest, FileName, ModelName};
 pub struct ModelKey {
     /// The name that the model is published under.
     pub name: ModelName,
-    /// The digest of the model's manifest and weights. See [`Model::digest_of`].
+    /// The digest of the model's manifest and weights.
     pub digest: Digest,
     /// The precision at which the model runs.
     pub precision: Precision,

@@ -63,7 +63,7 @@ pub enum PartKind {
         /// header contains the digest of everything after the index.
         head_bytes: u64,
     },
-    /// An SDFS file with [`Row`]s for which no model has run, for example because the image could
+    /// An SDFS file with rows for which no model has run, for example because the image could
     /// not be read. The writer encodes them as a part.
     Settled,
 }

@@ -90,7 +90,7 @@ pub struct LoggedPart {
 /// Where a job's input files were when it ran.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileLocation {
-    /// In SDFS, under this prefix followed by [`Row::file`]. The prefix may be empty.
+    /// In SDFS, under this prefix followed by the `file` of a row. The prefix may be empty.
     Stored(String),
     /// In a directory or a bucket that the nodes read in place.
     Shared(SharedLocation),

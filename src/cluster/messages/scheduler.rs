@@ -257,7 +257,7 @@ pub struct Assignment {
     /// Whether the node must decode in subprocesses until its next task, because one of its inputs
     /// may have killed a node.
     pub isolates_decoder: bool,
-    /// Whether the job is paused or the node drains. The node then gives up the [`calls`] that it
+    /// Whether the job is paused or the node drains. The node then gives up the calls that it
     /// has not sent.
     pub is_closing: bool,
 }

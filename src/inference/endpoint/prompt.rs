@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dlc_model::manifest::{Architecture, Manifest};
+use dlc_types::encoding::json::{JsonKind, parse as parse_json};
 use dlc_types::model::OutputKind;
 use dlc_types::source::kept::KeptType;
 use dlc_types::{Digest, ModelName};
@@ -125,7 +126,8 @@ impl Prompt {
         let Prompt { model, text, system, schema, fields, endpoint: _, max_tokens: _, max_side: _ } =
             self;
         // The spacing of the schema's file does not count.
-        let schema = schema.as_deref().and_then(|text| serde_json::from_str::<Value>(text).ok());
+        let parse = |text: &str| parse_json::<Value>(text.as_bytes(), JsonKind::Message).ok();
+        let schema = schema.as_deref().and_then(parse);
         let mut aspects = BTreeMap::new();
         for (name, value) in [
             // This replaces the digest of the whole weights file.

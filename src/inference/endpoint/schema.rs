@@ -283,7 +283,7 @@ impl AnswerSchema {
     pub(crate) fn parse(text: &str) -> Result<AnswerSchema, SchemaError> {
         let invalid = |error: serde_json::Error| SchemaError::Invalid(error.to_string());
         let document: Json = json::parse(text.as_bytes(), JsonKind::Message).map_err(invalid)?;
-        let root: Subschema = serde_json::from_str(text).map_err(invalid)?;
+        let root: Subschema = json::parse(text.as_bytes(), JsonKind::Message).map_err(invalid)?;
         let mut typer = Typer { root: &root, visited: 0, is_strict: true };
         let KeptType::Struct(columns) = typer.type_of(&root, &Place::default())? else {
             return Err(SchemaError::NoObject);

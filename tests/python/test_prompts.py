@@ -117,6 +117,9 @@ def test_the_server_gets_the_request_as_written_and_sees_what_a_person_sees(serv
 def test_only_a_complete_answer_is_a_result_and_a_bad_one_is_requested_once_more(server):
     at_limit = completion("It is a")
     at_limit[1]["usage"]["completion_tokens"] = 20
+    partial = {"type": "text", "text": "It is a"}
+    abandoned = completion("It is a", None)
+    abandoned[1]["choices"][0]["error"] = {"message": "upstream died"}
     bad = [
         (completion("It is a", "length"), "--max-tokens"),
         (at_limit, "--max-tokens"),
@@ -124,6 +127,9 @@ def test_only_a_complete_answer_is_a_result_and_a_bad_one_is_requested_once_more
         (completion("<think>Hmm"), "reasoning"),
         (completion("", "content_filter"), "declined"),
         (completion(None, refusal="I cannot"), "I cannot"),
+        (completion([partial, {"type": "refusal", "refusal": "I stop"}]), "I stop"),
+        (abandoned, "upstream died"),
+        ((200, completion("It is a", None)[1] | error(200, "proxy died")[1]), "proxy died"),
         (error(400, "too wide"), "too wide"),
         (error(500, "bad image"), "bad image"),
         (None, "no response"),
@@ -132,8 +138,11 @@ def test_only_a_complete_answer_is_a_result_and_a_bad_one_is_requested_once_more
         completion("<think>Hmm</think>\n\nyes"),
         completion("Hmm</think>yes"),
         completion([{"type": "text", "text": "yes"}]),
+        completion("yes", ""),
+        (200, completion("yes")[1] | {"error": None}),
     ]
-    replies = dict(enumerate([reply for reply, _ in bad] + good))
+    quoting = "The slide says to close with </think> and to answer."
+    replies = dict(enumerate([reply for reply, _ in bad] + good)) | {19: completion(quoting)}
 
     def reply(call):
         if "max_tokens" in call.body:
@@ -147,8 +156,11 @@ def test_only_a_complete_answer_is_a_result_and_a_bad_one_is_requested_once_more
     for number, (_, cause) in enumerate(bad):
         assert cause in rows[number]["error"], rows[number]
         assert rows.pop(number)["text"] is None
-    assert [row["text"] for row in rows.values()] == ["yes"] * 11
-    assert sorted(server.paid) == sorted([*range(6), *range(6), *range(9, 20)])
+    assert rows.pop(19)["text"] == quoting
+    assert [row["text"] for row in rows.values()] == ["yes"] * 7
+    # An image is sent again after a failure of the server too, which may have charged for it.
+    paid = [number for number in server.paid if number not in (7, 8)]
+    assert sorted(paid) == sorted([*range(7), *range(7), *range(12, 20)])
 
 
 def draw_schema(generator, depth=0):

@@ -149,7 +149,9 @@ impl Response<'_> {
 
     /// Returns the text of an error, in any of the shapes that servers give it.
     fn message(&self, body: &Json) -> String {
-        for pointer in ["/error/message", "/error", "/message", "/detail"] {
+        let pointers =
+            ["/error/message", "/error", "/choices/0/error/message", "/message", "/detail"];
+        for pointer in pointers {
             if let Some(text) = body.pointer(pointer).and_then(Json::as_str) {
                 return text.into();
             }
@@ -174,6 +176,10 @@ impl Response<'_> {
         ) {
             return None;
         }
+        // A proxy that has sent its status already puts a later error beside the partial text.
+        if is_error(&body["error"]) || is_error(&choice["error"]) {
+            return None;
+        }
         let input_tokens = body["usage"]["prompt_tokens"].as_u64();
         let output_tokens = body["usage"]["completion_tokens"].as_u64();
         let limit = request.max_tokens().map(u64::from);
@@ -189,14 +195,15 @@ impl Response<'_> {
         request: &Request,
     ) -> Result<Vec<Value>, BadAnswer> {
         let message = &choice["message"];
-        if let Some(refusal) = message["refusal"].as_str().filter(|text| !text.is_empty()) {
+        if let Some(refusal) = refusal_of(message) {
             return Err(BadAnswer::Declined(self.quote(refusal)));
         }
         match choice["finish_reason"].as_str().map(str::to_lowercase).as_deref() {
             Some("length" | "max_tokens" | "model_length" | "model_context_window_exceeded") => {
                 return Err(BadAnswer::Truncated);
             }
-            Some(reason) if !COMPLETE.contains(&reason) => {
+            // Some servers send an empty string where others send null.
+            Some(reason) if !reason.is_empty() && !COMPLETE.contains(&reason) => {
                 return Err(BadAnswer::Declined(self.quote(reason)));
             }
             _ => {}
@@ -230,6 +237,24 @@ fn advise(status: u16) -> &'static str {
     }
 }
 
+/// Whether the field `error` reports an error. Some servers send an empty one with each answer.
+fn is_error(field: &Json) -> bool {
+    match field {
+        Json::String(text) => !text.is_empty(),
+        Json::Object(fields) => !fields.is_empty(),
+        _ => false,
+    }
+}
+
+/// Returns the text with which the model declines, which is a field or a part of the `content`.
+fn refusal_of(message: &Json) -> Option<&str> {
+    if let Some(text) = message["refusal"].as_str().filter(|text| !text.is_empty()) {
+        return Some(text);
+    }
+    let part = message["content"].as_array()?.iter().find(|part| part["type"] == "refusal")?;
+    Some(part["refusal"].as_str().unwrap_or("no reason given"))
+}
+
 /// Returns the text of a message's `content`, which is a string, or a list of parts.
 fn text_of(content: &Json) -> String {
     let Json::Array(parts) = content else { return content.as_str().unwrap_or("").into() };
@@ -245,7 +270,9 @@ fn without_reasoning(content: &str) -> &str {
         return if has_opening { "" } else { content };
     };
     // If the chat template has the opening tag, the content has only the closing tag. But the model
-    // may also have read a tag in the image, and have put it into its JSON or after an opening tag.
-    let is_quoted = start.starts_with(['{', '`']) || before.contains("<think>");
+    // may also have read a tag in the image, and have put it into its JSON, after an opening tag,
+    // or into a sentence.
+    let is_in_sentence = before.ends_with([' ', '"', '\'', '`', '(']);
+    let is_quoted = start.starts_with(['{', '`']) || before.contains("<think>") || is_in_sentence;
     if has_opening || !is_quoted { answer.trim_start() } else { content }
 }

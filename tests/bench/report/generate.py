@@ -10,11 +10,13 @@ import sys
 from pathlib import Path
 
 import charts
-from placeholders import Renderer
+from placeholders import Renderer, format_roughly
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 NOTICE = "<!-- `make bench-report` writes this from tests/bench/report/{}. Edit it there. -->\n"
+# The first day of the work on this release. The report marks all older figures.
+RELEASE_BEGAN = "2027-01-05"
 README_START = "<!-- figures: start -->\n"
 README_END = "<!-- figures: end -->\n"
 
@@ -29,7 +31,20 @@ def readme(figures):
     _, end, after = rest.partition(README_END)
     if not end:
         sys.exit(f"error: README.md lacks {README_START.strip()} or {README_END.strip()}")
-    return before + README_START + render(Renderer(figures), "summary.md") + README_END + after
+    renderer = Renderer(figures, RELEASE_BEGAN, format_roughly)
+    text = render(renderer, "summary.md")
+    check_one_source([figures[name] for name in renderer.ids])
+    return before + README_START + text + README_END + after
+
+
+def check_one_source(figures):
+    """Fails unless all `figures` are from one clean commit and one machine."""
+    sources = sorted({(figure["commit"], figure["machine"]) for figure in figures})
+    if len(sources) > 1 or sources[0][0].endswith("-dirty"):
+        sys.exit(
+            f"error: the README's figures are from {sources}, but need one clean commit and one "
+            "machine: commit your changes, and run all of `make bench SUITE=pytorch`"
+        )
 
 
 def print_summary(renderer, figures):
@@ -48,7 +63,7 @@ def main():
     parser.add_argument("--check", action="store_true", help="fail if a generated file is stale")
     arguments = parser.parse_args()
     figures = json.loads((ROOT / "tests/bench/figures.json").read_text("utf-8"))
-    renderer = Renderer(figures)
+    renderer = Renderer(figures, RELEASE_BEGAN)
     files = {
         "tests/bench/README.md": render(renderer, "template.md"),
         "README.md": readme(figures),

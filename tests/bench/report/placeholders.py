@@ -55,6 +55,19 @@ def format_number(value):
     return f"{value:,.{max(0, 2 - magnitude)}f}"
 
 
+def format_roughly(value):
+    """Rounds to two significant digits, which is all that a noise of about 10 % allows.
+
+    >>> [format_roughly(number) for number in (6.34, 6.98, 9.96, 16.9, 160, 1319)]
+    ['6.3', '7.0', '10', '17', '160', '1,300']
+    """
+    rounded = float(f"{value:.2g}")
+    if value < 10 and value == int(value):
+        # This is a count.
+        return str(int(value))
+    return f"{rounded:,.{max(0, 1 - math.floor(math.log10(rounded)))}f}"
+
+
 def describe_sources(figures):
     """Returns a sentence that names each commit and machine of `figures`, with the last date."""
     dates = {}
@@ -67,8 +80,17 @@ def describe_sources(figures):
 
 
 class Renderer:
-    def __init__(self, figures):
+    """Marks each value with † if one of its figures is from before the date `release_began`.
+
+    >>> figures = {"put.ours": {"value": 2, "unit": "s", "date": "2026-01-02"}}
+    >>> [Renderer(figures, day).render("{{put.ours}}") for day in ("2026-01-02", "2026-01-03")]
+    ['2 s', '2 s†']
+    """
+
+    def __init__(self, figures, release_began="", format_value=format_number):
         self.figures = figures
+        self.release_began = release_began
+        self.format_value = format_value
         # The ids that templates have named, and the comparisons by their result.
         self.ids = set()
         self.met = []
@@ -120,7 +142,11 @@ class Renderer:
     def show(self, expression):
         """Returns the value with its unit, or None if a figure is absent."""
         value = self.evaluate(expression)
-        return None if value is None else f"{format_number(value)} {self.unit(expression)}".strip()
+        if value is None:
+            return None
+        dates = [self.figures[name]["date"] for name in ID.findall(expression)]
+        mark = "†" if min(dates) < self.release_began else ""
+        return f"{self.format_value(value)} {self.unit(expression)}".strip() + mark
 
     def unit(self, expression):
         first = self.figures.get(ID.search(expression)[0], {})

@@ -193,6 +193,8 @@ def test_the_page_of_a_search_shows_the_images_that_it_can_find():
     assert dlc.show(hits, "moved").html.count("<img") == 3
 
     assert "--like IMAGE" in run("search table/ cat", 1)
+    # A shell turns a variable that is not set into an empty text.
+    assert subprocess.run(["dlc", "search", "table/", ""], capture_output=True).returncode == 2
     assert "moved/red/broken.png" in run("search table/ --like moved/red/broken.png", 1)
     Path("embedder").rename("new")
     assert "--model" in run("search table/ --like query.png", 1)

@@ -68,7 +68,10 @@ pub enum SchemaError {
     #[error("the table has another column `{0}`, and case does not count: rename the property")]
     Taken(String),
     /// A subschema has a keyword that would not be checked.
-    #[error("{place} has the keyword `{keyword}`, which dlc cannot check: remove it")]
+    #[error(
+        "{place} has the keyword `{keyword}`, which dlc cannot check: remove it, or put it under \
+         `properties` if it names a column"
+    )]
     Keyword {
         /// The subschema, as a path of properties.
         place: String,

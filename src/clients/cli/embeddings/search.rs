@@ -4,6 +4,7 @@
 
 use std::num::NonZero;
 
+use clap::builder::NonEmptyStringValueParser;
 use dlc_client::registry::ModelCopy;
 use dlc_client::{Client, ErrorKind, jobs};
 use dlc_evaluation::report::{Hit, render_hits};
@@ -27,7 +28,7 @@ pub struct SearchArguments {
     /// A Parquet file or a directory of embeddings, which `infer --out` has written
     table: String,
     /// What to look for. The table's model must be CLIP or SigLIP
-    #[arg(required_unless_present = "like")]
+    #[arg(required_unless_present = "like", value_parser = NonEmptyStringValueParser::new())]
     text: Option<String>,
     /// Look for images like this one, which works with any model
     #[arg(long, value_name = "IMAGE", conflicts_with = "text")]

@@ -5,9 +5,12 @@
 
 case $CARGO_CRATE_NAME in
 # Their tests compute for long.
-sim | membership | malformed_images | dlc_image | dlc_model | dlc_raft | dlc_scheduler | dlc_transport) exec "$@" ;;
+sim | membership | malformed_images | dlc_raft) exec "$@" ;;
+# Its tests compute for long too, but full optimization takes more time than it saves.
+dlc_scheduler) level=1 ;;
+*) level=0 ;;
 esac
 case " $* " in
-*" --test "*) exec "$@" -C opt-level=0 -C debug-assertions=off ;;
+*" --test "*) exec "$@" -C opt-level="$level" -C debug-assertions=off ;;
 esac
 exec "$@"

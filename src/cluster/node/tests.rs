@@ -1,5 +1,6 @@
 //! Tests of a single node with an in-memory disk. The simulator covers larger clusters.
 
+mod job_files;
 mod model_files;
 mod recovery;
 mod refusals;
@@ -33,6 +34,8 @@ struct Cluster {
     /// The replicas on the disk.
     local_blobs: BTreeSet<BlobId>,
     reply: Option<Reply>,
+    /// The outputs that no part of this harness carries out.
+    outputs: Vec<Output>,
     requests: u64,
 }
 
@@ -46,6 +49,7 @@ impl Cluster {
             log,
             local_blobs,
             reply: None,
+            outputs: Vec::new(),
             requests: 0,
         };
         cluster.join();
@@ -76,7 +80,7 @@ impl Cluster {
                 }
                 Output::Remove(blobs) => self.local_blobs.retain(|blob| !blobs.contains(blob)),
                 Output::Reply { reply, .. } => self.reply = Some(reply),
-                _ => {}
+                other => self.outputs.push(other),
             }
         }
         self.node.check_invariants();
@@ -117,6 +121,12 @@ impl Cluster {
         let request = RequestId { client: 1, sequence: self.requests };
         self.request(Request::Change(request, change.into()))
     }
+
+    /// Puts `change` into the log without the checks that the request of a client must pass.
+    fn commit(&mut self, change: impl Into<Change>) {
+        self.node.ctx.propose(None, change);
+        self.handle(NodeEvent::Timeout);
+    }
 }
 
 fn put_begin(text: &str) -> UploadRequest {
@@ -134,7 +144,7 @@ fn start(now: Time, log: &PersistentState, local_blobs: &BTreeSet<BlobId>) -> No
         parallelism: 1,
         is_unconfined: false,
         writable: Vec::new(),
-        shares: Vec::new(),
+        shares: vec!["/share".into()],
     };
     Node::new(start, now)
 }

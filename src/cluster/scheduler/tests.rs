@@ -6,8 +6,10 @@ mod costs;
 mod dataset;
 mod estimates;
 mod jobs;
+mod log;
 mod machine;
 mod random;
+mod rare_states;
 mod runner;
 mod transcript;
 mod worker;
@@ -18,6 +20,7 @@ use dlc_types::outcome::Outcome;
 use dlc_types::{JobId, NodeId, Time, WallTime};
 use test_fixtures::{inputs, model, row};
 
+pub(crate) use self::log::{Log, shards_of};
 use crate::leader::{JobFile, JobFileContent, PartRequest};
 use crate::state::{BATCH_MAX, Inputs, Job, Jobs};
 use crate::worker::row_store::OrderAction;

@@ -331,7 +331,8 @@ impl PartIndex {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use dlc_types::model::ModelKey;
     use dlc_types::parts::{Identity, IdentityKind};
     use dlc_types::source::kept::{KeptColumn, KeptType};
     use dlc_types::source::listing::{ListedFile, Locator};
@@ -341,7 +342,7 @@ mod tests {
     const FILE_BYTES: u64 = PART_BYTES_MAX;
 
     /// Returns a header that announces `index_bytes` and has the digest of `index`, and `index`.
-    fn forge_head(index: &PartIndex, index_bytes: Option<u64>) -> Vec<u8> {
+    pub(crate) fn forge_head(index: &PartIndex, index_bytes: Option<u64>) -> Vec<u8> {
         let index = encode(index);
         let header = Header {
             magic: MAGIC,
@@ -439,5 +440,31 @@ mod tests {
         let row =
             Row { index: 0, file: "a".into(), truth: None, kept: None, outcome, identity: None };
         assert_eq!(StoredIndex::take_from(&mut [row]).complete(Vec::new()), None);
+    }
+
+    #[test]
+    fn a_part_that_no_reader_would_accept_is_not_written() {
+        struct Oversized;
+        impl Encoder for Oversized {
+            fn embedding_length(&self, _: &OutputSpec, _: &Row) -> Option<u32> {
+                None
+            }
+
+            fn encode(&self, _: TableLayout, _: &[u8], _: &[Row]) -> Result<Vec<u8>, Cause> {
+                Ok(vec![0; PART_BYTES_MAX as usize + 1])
+            }
+        }
+        let model = &ModelKey {
+            name: "m".parse().unwrap(),
+            digest: Digest::of(b"m"),
+            precision: Default::default(),
+        };
+        let output = &OutputSpec::embedding();
+        let refusal = |index_bytes| {
+            let layout = TableLayout { model, model_record: None, output, embedding_length: None };
+            encode_rows(&Oversized, layout, index_bytes, &[]).err().map(|cause| cause.to_string())
+        };
+        assert_eq!(refusal(0).unwrap(), "a part would exceed 512 MiB");
+        assert_eq!(refusal(INDEX_BYTES_MAX + 1).unwrap(), "a part's index would exceed 128 MiB");
     }
 }

@@ -3,6 +3,8 @@
 use dlc_tables::{Site, WriterOrders, recorded_commits};
 use dlc_types::job::{BoxField, JobSpec, SelectedOutput};
 use dlc_types::model::{HubCommit, ModelSlot, OutputKind};
+use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::part_format::{PART_BYTES, PartKind};
 use dlc_types::parts::{
     DestinationFile, Identity, IdentityKind, InspectionRequest, MarkerId, RunId, Sight,
     WriterActivity,
@@ -13,9 +15,9 @@ use dlc_types::{BlobId, Digest, JobId, Term, Time};
 use serde_json::Value;
 
 use super::ROOT;
-use super::dataset::{Health, image, images};
-use super::lone_writer::{Coordinator, Run};
-use super::storage::MemoryStorage;
+use super::dataset::{Health, image, images, members};
+use super::lone_writer::{Coordinator, PART_ROWS, Run};
+use super::storage::{Defect, MemoryStorage};
 
 /// More steps than a run over a few images takes.
 const STEPS_MAX: usize = 500;
@@ -294,26 +296,18 @@ fn a_part_that_is_damaged_while_a_run_goes_on_is_never_rewritten() {
 }
 
 #[test]
-fn a_staged_file_that_a_failed_write_has_left_is_replaced() {
-    // The clean run is one step ahead, and so shows which file the other run stages next.
-    let clean = MemoryStorage::default();
-    let mut clean_run = Run::new(job(1, "ab"));
-    let storage = MemoryStorage::default();
-    let mut run = Run::new(job(1, "ab"));
-    let mut leftovers = 0;
-    while !clean_run.has_ended() {
-        clean_run.step_unchecked(&clean);
-        for file in clean.files.read().keys() {
-            let mut files = storage.files.write();
-            if matches!(file, DestinationFile::Staged { .. }) && !files.contains_key(file) {
-                files.insert(*file, b"half".into());
-                leftovers += 1;
-            }
-        }
-        run.step_unchecked(&storage);
+fn a_failed_write_of_a_staged_file_is_repeated() {
+    for defect in [Defect::CutsNextWrite, Defect::ConflictsOnce] {
+        let storage = table_of(job(1, "abc"));
+        let mut run = opened(job(2, "ab").pruning(), &storage);
+        // From here on, only the part that loses a row and the manifest are new.
+        step_until(&mut run, &storage, |run| run.staging_epoch.is_some());
+        storage.set_defect(Some(defect));
+        assert_completes(run, &storage);
+        assert!(!storage.has_defect(defect) && !storage.has_staged_files());
+        assert_eq!(storage.rows().len(), 2);
+        assert_eq!(storage.part_names()[0].latest_epoch(), 2, "the writer has begun anew");
     }
-    assert!(leftovers > 0 && run.has_ended());
-    assert!(*storage.files.read() == *clean.files.read());
 }
 
 #[test]
@@ -322,4 +316,107 @@ fn a_table_records_the_commit_of_the_model_for_its_boxes() {
     let mut first = job(1, "a");
     first.orders.parts.model.each_box_commit = Some(commit.clone());
     assert_eq!(recorded_commits(&table_of(first)).unwrap(), [(ModelSlot::EachBox, commit)]);
+}
+
+#[test]
+fn a_successor_without_the_mount_writes_nothing() {
+    let storage = table_of(job(1, "ab"));
+    let run = opened(job(2, "abc"), &storage);
+    storage.set_defect(Some(Defect::Unmounted));
+    assert_stops(Run::new(successor(&run)), &storage, "lacks the lease of this job");
+}
+
+#[test]
+fn a_forbidden_part_fails_the_job_only_if_no_other_writer_has_read_it() {
+    let storage = table_of(job(1, "ab"));
+    storage.set_defect(Some(Defect::MayNotReadParts));
+    assert_stops(Run::new(job(2, "abc")), &storage, "make it readable");
+
+    let storage = table_of(job(1, "ab"));
+    let run = opened(job(2, "abc"), &storage);
+    storage.set_defect(Some(Defect::MayNotReadParts));
+    assert_stops(Run::new(successor(&run)), &storage, "Failing(\"cannot write");
+}
+
+#[test]
+fn a_part_that_cannot_be_decoded_is_never_rewritten() {
+    let storage = table_of(job(1, "abc"));
+    storage.set_defect(Some(Defect::CannotDecode));
+    assert_stops(Run::new(job(2, "ab").pruning()), &storage, "cannot be decoded");
+}
+
+#[test]
+fn a_damaged_part_stops_the_comparison_of_a_changed_shard() {
+    let storage = table_of(Coordinator::of_files(RunId(1), members(3, 0)));
+    let part = DestinationFile::Part(storage.part_names()[0]);
+    let run = opened(Coordinator::of_files(RunId(2), members(3, 1)), &storage);
+    storage.files.write().get_mut(&part).unwrap()[100] ^= 1;
+    let end = run.finish(&storage);
+    assert!(format!("{end:?}").contains("is damaged"), "{end:?}");
+}
+
+#[test]
+fn a_part_that_a_worker_has_staged_with_a_malformed_index_never_enters_the_table() {
+    let storage = MemoryStorage::default();
+    let mut run = opened(job(1, "ab"), &storage);
+    step_until(&mut run, &storage, |run| run.staging_epoch.is_some());
+    run.coordinator.update_orders(&storage, run.staging_epoch);
+    let pending = &mut run.coordinator.orders.pending[0];
+    let PartKind::Staged { epoch, head_bytes } = pending.kind else { panic!("it is not staged") };
+    let mut files = storage.files.write();
+    let part =
+        files.get_mut(&DestinationFile::StagedPart { epoch, id: pending.file.blob.id }).unwrap();
+    part[100] ^= 1;
+    pending.file.blob.digest = Digest::of(&part[..head_bytes as usize]);
+    drop(files);
+    assert_stops(run, &storage, "is damaged");
+}
+
+#[test]
+fn a_name_that_is_not_ascii_is_found_below_an_unreadable_directory() {
+    let [ascii, other] = ["d/e", "d/é"].map(|name| {
+        let storage = table_of(Coordinator::of_files(RunId(1), vec![image(name, 0, Health::Good)]));
+        let identity = Some(Identity::new(IdentityKind::Unread, b"d"));
+        let mut second = job(2, "a");
+        second
+            .files
+            .push(ListedFile { identity, ..ListedFile::new("d".into(), Err("denied".into())) });
+        let WriterActivity::Closed(Some(summary)) = Run::new(second).finish(&storage) else {
+            panic!("the run has not completed");
+        };
+        (summary.run.map(|run| run.vanished), storage.rows().len())
+    });
+    assert_eq!(ascii, other);
+    assert_eq!(other.0, Some(0), "the image counts as deleted");
+}
+
+/// Returns a job whose rows fill this many small parts.
+fn job_with_parts(parts: usize) -> Coordinator {
+    let files = (0..parts * PART_ROWS).map(|number| image(&number.to_string(), 0, Health::Good));
+    Coordinator::of_files(RunId(1), files.collect())
+}
+
+#[test]
+fn a_merged_part_is_no_larger_than_a_full_part() {
+    let storage = MemoryStorage::default();
+    let mut run = opened(job_with_parts(12), &storage);
+    // Six parts have the bytes of a full part.
+    let bytes = PART_BYTES as usize / (6 * PART_ROWS) + 1;
+    for row in run.coordinator.unwritten.iter_mut().flatten() {
+        row.outcome = Outcome::Row(RowBytes(vec![0; bytes].into()));
+    }
+    assert_completes(run, &storage);
+    assert_eq!(storage.part_names().len(), 2);
+    edit_manifest(&storage, |manifest| assert_eq!(manifest["rows"], 12 * PART_ROWS));
+}
+
+#[test]
+fn the_manifest_has_more_parts_than_one_step_of_a_listing() {
+    let mut job = job_with_parts(1_001);
+    // With so many nodes, these parts are too few to be merged.
+    job.orders.node_count = 200;
+    let storage = table_of(job);
+    edit_manifest(&storage, |manifest| {
+        assert_eq!(manifest["parts"].as_array().unwrap().len(), 1_001)
+    });
 }

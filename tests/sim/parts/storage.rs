@@ -38,6 +38,15 @@ pub enum Defect {
     MayNotDelete,
     /// Each new table lease is stored, but the response is lost.
     LosesLeaseResponses,
+    /// The destination does not exist on this node.
+    Unmounted,
+    MayNotReadParts,
+    /// The Parquet library cannot decode any part.
+    CannotDecode,
+    /// The next write of a staged file times out, and leaves half of the file.
+    CutsNextWrite,
+    /// The next write of a staged file conflicts with another write, which then fails.
+    ConflictsOnce,
 }
 
 /// The accesses that a storage has been asked for, whether or not they have failed.
@@ -138,7 +147,7 @@ impl MemoryStorage {
         self.journal.lock().defect = defect;
     }
 
-    fn has_defect(&self, defect: Defect) -> bool {
+    pub fn has_defect(&self, defect: Defect) -> bool {
         self.journal.lock().defect == Some(defect)
     }
 
@@ -251,6 +260,9 @@ impl Storage for MemoryStorage {
     }
 
     fn list(&self, prefix: &str) -> Result<Listing, StorageError> {
+        if self.has_defect(Defect::Unmounted) {
+            return Err(StorageError::Missing);
+        }
         let describe = |(file, content): (&DestinationFile, &Vec<u8>)| StoredFile {
             name: file.to_string(),
             bytes: Some(content.len() as u64),
@@ -275,6 +287,11 @@ impl Storage for MemoryStorage {
         if journal.faulty_part.map(DestinationFile::Part) == Some(file) {
             return Err(StorageError::Faulty("Input/output error".into()));
         }
+        if journal.defect == Some(Defect::MayNotReadParts)
+            && matches!(file, DestinationFile::Part(_))
+        {
+            return Err(StorageError::Denied("reading is forbidden".into()));
+        }
         journal.admit()?;
         let files = self.files.read();
         let content = files.get(&file).ok_or(StorageError::Missing)?;
@@ -290,6 +307,16 @@ impl Storage for MemoryStorage {
             && matches!(file, DestinationFile::TableLease(_))
         {
             self.plan(Mishap::ResponseLost);
+        }
+        let is_staged = matches!(file, DestinationFile::Staged { .. });
+        if is_staged && self.has_defect(Defect::CutsNextWrite) {
+            self.set_defect(None);
+            self.files.write().insert(file, content[..content.len() / 2].into());
+            return Err(StorageError::Unavailable("timed out".into()));
+        }
+        if is_staged && self.has_defect(Defect::ConflictsOnce) {
+            self.set_defect(None);
+            return Err(StorageError::Exists);
         }
         self.change(format!("creates {file}"), file, |files| {
             if files.contains_key(&file) {
@@ -361,6 +388,9 @@ impl Environment for MemoryEnvironment<'_> {
     }
 
     fn decode(&self, _: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
+        if self.storage.has_defect(Defect::CannotDecode) {
+            return Err("the encoding is unknown".into());
+        }
         Ok(decode_rows(file))
     }
 

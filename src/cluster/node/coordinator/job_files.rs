@@ -46,7 +46,7 @@ pub(super) struct PendingFiles {
 impl Coordinator {
     /// Starts uploading `file`.
     pub(super) fn store(&mut self, ctx: &mut Context, file: JobFile) {
-        let Some(job) = ctx.state.jobs.job(file.job) else { return };
+        let job = ctx.state.jobs.job(file.job).expect("only an unfinished job stores files");
         let placement = match self.place(ctx, file.name(), ctx.me.clone()) {
             Ok(placement) => placement,
             Err(refusal) => return self.scheduler.handle_stored(ctx.now, &file, Err(refusal)),

@@ -30,7 +30,7 @@ use crate::state::ApplyOutcome;
 
 impl Coordinator {
     /// Serves a read. Call it only after the leadership has been confirmed.
-    pub(super) fn read(&self, ctx: &Context, request: &ReadRequest) -> Result<Reply, Refusal> {
+    pub(crate) fn read(&self, ctx: &Context, request: &ReadRequest) -> Result<Reply, Refusal> {
         let catalog = &ctx.state.catalog;
         let jobs = &ctx.state.jobs;
         let job = |id: &JobId| jobs.job(*id).ok_or(Refusal::UnknownJob(*id));
@@ -169,7 +169,7 @@ impl Coordinator {
     fn locate_dataset(&self, ctx: &Context, dataset: &Dataset, offset: usize) -> DatasetPage {
         let mut files = Vec::new();
         for (index, blob) in dataset.blobs.iter().enumerate().skip(offset).take(LOCATED_MAX) {
-            let Some(record) = ctx.state.catalog.record(blob) else { continue };
+            let record = ctx.state.catalog.record(blob).expect("a dataset pins its files");
             files.push(DatasetFile {
                 located: self.locate_readable(ctx, record),
                 truth: dataset.truth(index).map(|truth| truth.to_string()),

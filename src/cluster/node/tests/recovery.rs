@@ -4,24 +4,27 @@ use std::time::Duration;
 
 use dlc_messages::client::{NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_messages::log::{Change, LogCommand};
+use dlc_messages::peer::{ForwardId, PeerMessage};
 use dlc_messages::results::{LoggedPart, RowSpan};
-use dlc_messages::scheduler::JobCommand;
 use dlc_messages::scheduler::held::PartReport;
 use dlc_messages::scheduler::writer::WriterEvent;
-use dlc_messages::sdfs::CatalogCommand;
-use dlc_raft::{Entry, Payload};
+use dlc_messages::scheduler::{FinishedTask, HeldByTask, JobCommand, SchedulerMessage};
+use dlc_messages::sdfs::{CatalogCommand, SdfsMessage};
+use dlc_raft::{Entry, Message, MessageBody, Payload};
 use dlc_sdfs::Catalog;
 use dlc_tables::WriterReport;
 use dlc_types::encoding::stored::Stored as _;
-use dlc_types::job::{JobSpec, SinkSpec, SourceSpec};
+use dlc_types::job::{JobSpec, OutputSpec, SinkSpec, SourceSpec};
 use dlc_types::part_format::PartKind;
-use dlc_types::parts::{PartsSpec, WriterActivity, WriterStatus};
+use dlc_types::parts::{
+    AccessFault, Inspection, InspectionRequest, PartsSpec, RunId, WriterActivity, WriterStatus,
+};
 use dlc_types::{ClusterId, FileName, Index, InputSet, JobId, RequestId, Term, WallTime};
 use test_fixtures::{blob, name, put, server, upload, view};
 
 use super::refusals::with_model;
 use super::{Cluster, SETTLE_TIME, start};
-use crate::io::{NodeEvent, RequestToken};
+use crate::io::{NodeEvent, Output, RequestToken};
 use crate::state::{ApplyOutcome, ReplicatedState};
 
 const JOB: JobId = JobId(0);
@@ -200,4 +203,100 @@ fn the_results_of_work_that_nobody_awaits_change_nothing() {
         PartReport { job: JOB, id: blob(9, 0), result: None }.into(),
     ));
     assert_eq!(cluster.log.last_index(), last_index);
+}
+
+#[test]
+fn a_file_that_several_nodes_have_salvaged_is_adopted_once() {
+    let mut cluster = Cluster::with_user_files();
+    let Reply::Located(files) = cluster.request(ReadRequest::Replicas(name("x0.png"))) else {
+        panic!("the file is missing");
+    };
+    let last_index = cluster.log.last_index();
+    let message = PeerMessage::Sdfs(SdfsMessage::Discarded(files));
+    cluster.handle(NodeEvent::Message { from: server(1), message });
+    assert_eq!(cluster.log.last_index(), last_index);
+}
+
+#[test]
+fn an_inspection_is_answered_once_and_only_if_it_was_requested() {
+    let mut cluster = Cluster::with_user_files();
+    let count_answers = |cluster: &mut Cluster| {
+        cluster.outputs.clear();
+        let result = Err(AccessFault { reason: "hangs".into(), is_denied: false });
+        let inspection = Inspection { directory: "/out".into(), result }.into();
+        cluster.handle(NodeEvent::Inspected { job: JOB, inspection });
+        cluster.outputs.iter().filter(|output| matches!(output, Output::Send { .. })).count()
+    };
+    assert_eq!(count_answers(&mut cluster), 0);
+    let request = InspectionRequest {
+        job: JOB,
+        generation: 0,
+        asked_at: cluster.now,
+        root: "/out/table".into(),
+        run: RunId(1),
+        landmark: None,
+        first_epoch: None,
+        marker: None,
+    };
+    let message = PeerMessage::Scheduler(SchedulerMessage::Inspect(request.into()));
+    cluster.handle(NodeEvent::Message { from: server(1), message });
+    assert_eq!([count_answers(&mut cluster), count_answers(&mut cluster)], [1, 0]);
+}
+
+#[test]
+fn a_coordinator_that_is_deposed_before_it_has_begun_a_read_has_it_retried() {
+    let mut cluster = Cluster::with_user_files();
+    let crate::Node { coordinator, ctx, .. } = &mut cluster.node;
+    let coordinator = coordinator.as_mut().expect("the only node leads");
+    let sender = ForwardId { server: server(1), token: 7 };
+    coordinator.handle_request(ctx, sender, ReadRequest::Jobs.into());
+    let body = MessageBody::Snapshot {
+        index: Index(100),
+        last_term: Term(9),
+        voters: vec![server(1)],
+        bytes: 2,
+        offset: 0,
+        chunk: vec![0].into(),
+        round: 0,
+    };
+    ctx.raft.handle_message(cluster.now, server(1), Message { term: Term(9), body });
+    coordinator.advance(ctx);
+    assert!(format!("{:?}", ctx.outputs).contains("Retry { token: 7 }"), "{:?}", ctx.outputs);
+}
+
+#[test]
+fn a_reader_is_not_sent_to_a_failed_node_for_its_rows() {
+    let (mut cluster, spec) = with_model();
+    cluster.commit(JobCommand::from(JobSpec { output: OutputSpec::embedding(), ..spec }));
+    let task = FinishedTask {
+        job: JOB,
+        node: server(1).node,
+        elapsed: 1,
+        stages: Default::default(),
+        warnings: Default::default(),
+        rows: Vec::new(),
+        canaries: Vec::new(),
+        held: HeldByTask { inputs: InputSet::from(0), ..HeldByTask::default() },
+        choice: None,
+        usage: None,
+    };
+    // The coordinator has not dropped these rows yet.
+    let crate::Node { coordinator, ctx, .. } = &mut cluster.node;
+    assert_eq!(ctx.state.jobs.record_rows(&task), 1);
+    let reply = coordinator.as_mut().unwrap().read(ctx, &ReadRequest::RowHolders(JOB));
+    assert_eq!(reply, Ok(Reply::RowHolders(Vec::new())));
+}
+
+#[test]
+fn the_report_on_replicas_names_a_member_that_the_coordinator_cannot_reach() {
+    let mut cluster = Cluster::with_user_files();
+    cluster.handle(NodeEvent::View(view(2, &[0, 1], &[])));
+    cluster.handle(NodeEvent::Reachability { to: server(1), is_reachable: false });
+    let Reply::UnderReplicated(report) = cluster.request(ReadRequest::UnderReplicated) else {
+        panic!("there is no report");
+    };
+    assert_eq!(
+        Vec::from_iter(report.unreachable.into_iter().map(|(node, _)| node)),
+        [server(1).node]
+    );
 }

@@ -2,13 +2,14 @@
 
 use std::num::NonZero;
 
-use dlc_messages::client::{ConnectionRequest, NodeRequest, Refusal, Reply, Request};
+use dlc_messages::client::{ConnectionRequest, NodeRequest, ReadRequest, Refusal, Reply, Request};
 use dlc_messages::log::Change;
 use dlc_messages::model::publication::PublicationCommand;
 use dlc_messages::peer::PeerMessage;
 use dlc_messages::scheduler::JobCommand;
 use dlc_messages::sdfs::CatalogCommand;
 use dlc_scheduler::state::{BATCH_MAX, UNFINISHED_MAX};
+use dlc_types::failure::LoadFailure;
 use dlc_types::job::{JobSpec, SinkSpec, SourceSpec};
 use dlc_types::model::ModelKey;
 use dlc_types::parts::PartsSpec;
@@ -141,5 +142,19 @@ fn a_node_says_that_it_gets_no_datagrams() {
         cluster.handle(NodeEvent::ReceivesDatagrams(are_received));
         let members = format!("{:?}", cluster.request(NodeRequest::Members));
         assert!(members.contains(&format!("gets_datagrams: {are_received}")), "{members}");
+    }
+}
+
+#[test]
+fn a_reader_of_rows_learns_that_every_node_has_refused_the_model() {
+    let (mut cluster, spec) = with_model();
+    let model = spec.model.clone();
+    cluster.change(JobCommand::from(spec));
+    let result = Err(LoadFailure::Refused("is corrupt".into()));
+    cluster.handle(NodeEvent::ModelLoaded { model, result });
+    for job in [JobId(0), JobId(9)] {
+        let reply = cluster.request(ReadRequest::UnsealedRows { job, from: 0 });
+        let blames_model = matches!(reply, Reply::Refused(Refusal::ModelNotLoaded { .. }));
+        assert!(matches!(reply, Reply::Refused(_)) && blames_model == (job.0 == 0), "{reply:?}");
     }
 }

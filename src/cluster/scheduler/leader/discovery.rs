@@ -303,3 +303,34 @@ impl Discovery {
         self.new_splits.handle_failed_store(now);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dlc_types::source::listing::Findings;
+
+    use super::*;
+    use crate::tests::{Log, shards_of};
+
+    #[test]
+    fn a_page_that_matches_no_split_of_the_log_is_not_loaded() {
+        let mut log = Log::new(None, shards_of(&[1]));
+        log.add_range(1, 2, Findings::default());
+        let mut discovery = Discovery::new(log.job(), Term(1));
+        let file = ListedFile::new("a".into(), Err("broken".into()));
+        discovery.handle_page(Time(0), log.job(), 0, Some([file].into()));
+        assert_eq!(discovery.lost_page, Some(0), "the split has two inputs");
+
+        // The log forgets a split once all its rows are stored.
+        discovery.handle_page(Time(0), log.job(), 2, None);
+        let asked = ListRequest {
+            job: log.job().id,
+            source: log.listing().source.clone(),
+            id: CursorId::ROOT,
+            cursor: Default::default(),
+            uploaded: None,
+            lost_inputs: Some(2..2),
+            read: None,
+        };
+        assert!(!discovery.handle_listed_again(log.job(), &asked, ListedPage::default()));
+    }
+}

@@ -93,6 +93,8 @@ pub(super) struct Cluster {
     /// The rows in the committed parts, by job and input.
     pub(super) stored: BTreeMap<JobId, BTreeMap<u32, Row>>,
     pub(super) tasks: Vec<TaskRecord>,
+    /// The draining nodes that the leader has allowed to go.
+    pub(super) drained: BTreeSet<NodeId>,
     pub(super) log_entries: usize,
     /// The size of the leader's messages in both directions, and of its log entries.
     pub(super) leader_bytes: usize,
@@ -132,6 +134,7 @@ impl Cluster {
             transcript: None,
             stored: BTreeMap::new(),
             tasks: Vec::new(),
+            drained: BTreeSet::new(),
             log_entries: 0,
             leader_bytes: 0,
             term: Term(0),
@@ -375,6 +378,10 @@ impl Cluster {
             _ if leader != self.leader() => return,
             SchedulerOutput::Propose(tasks) => {
                 return self.propose(JobCommand::TasksFinished(tasks));
+            }
+            SchedulerOutput::Drained(node) => {
+                self.drained.insert(node);
+                return;
             }
             SchedulerOutput::Log(command) => return self.propose(command),
             SchedulerOutput::WritePart(request) => return self.call(Message::WritePart(request)),

@@ -16,6 +16,8 @@ pub(super) struct Dataset {
     pub(super) shards: u32,
     /// Whether the shards are lists of files.
     pub(super) has_lists: bool,
+    /// Whether the lists name URLs, whose host never answers.
+    pub(super) has_urls: bool,
     /// The size of each shard.
     pub(super) shard_bytes: u64,
     /// The number of ranges in each shard, or of pages of loose files.
@@ -42,7 +44,7 @@ impl Dataset {
     /// Describes shards of 1 GiB, which are too large for the leader to batch several into one
     /// read.
     pub(super) fn new(shards: u32, ranges: u32, images: u32) -> Dataset {
-        Dataset { shards, has_lists: false, shard_bytes: 1 << 30, ranges, images, damage: None }
+        Dataset { shards, shard_bytes: 1 << 30, ranges, images, ..Dataset::default() }
     }
 
     pub(super) fn image_count(&self) -> usize {
@@ -90,6 +92,7 @@ impl Dataset {
         let mut page = ListedPage { has_images, ..ListedPage::default() };
         for member in range * self.images..(range + 1) * self.images {
             let locator = Ok(match self.has_lists {
+                true if self.has_urls => Locator::Address(format!("https://host/{member}").into()),
                 true => Locator::Address(format!("/data/{member}.png").into()),
                 false => Locator::Bytes(file.part(member.into(), 1)),
             });

@@ -11,6 +11,7 @@ use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartTarget};
 use dlc_messages::scheduler::listing::ListRequest;
 use dlc_messages::scheduler::task::{Listed, Task, TaskResult};
 use dlc_messages::scheduler::writer::InspectionReply;
+use dlc_types::downloads::{DownloadReport, DownloadState};
 use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::metrics::stages::Stage;
 use dlc_types::outcome::Outcome;
@@ -351,7 +352,12 @@ impl Machine {
                     self.read_count += 1;
                     self.reads.push((request, now + self.settings.read_time));
                 }
-                WorkerOutput::Download(_) => unreachable!("no dataset has URLs"),
+                WorkerOutput::Download(order) => {
+                    let states = vec![DownloadState::Pending; order.inputs.len()];
+                    let delay = Some("a silent host".into());
+                    self.worker
+                        .handle_downloads(now, DownloadReport { job: order.job, states, delay });
+                }
                 WorkerOutput::DropCalls(..) => unreachable!("no job calls an endpoint"),
             }
         }

@@ -88,3 +88,20 @@ impl<T: Send> IndexReader<T> {
         self.begun.len()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dlc_types::parts::{PartName, SettingsTag};
+
+    use super::*;
+    use crate::part::tests::forge_head;
+
+    #[test]
+    fn a_batch_has_fewer_parts_if_their_indexes_are_large() {
+        let name = PartName { epoch: 1, sequence: 0, tag: SettingsTag(0), version: None };
+        let start = forge_head(&Default::default(), Some(BATCH_BYTES_MAX / 2));
+        let mut reader = IndexReader::<()>::new(Vec::new());
+        reader.begun = vec![(PartFile { name, bytes: 0 }, start); 3].into();
+        assert_eq!(reader.count_fitting(), 2);
+    }
+}

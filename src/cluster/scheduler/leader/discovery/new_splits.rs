@@ -290,3 +290,44 @@ impl NewSplits {
         Some(SchedulerOutput::Store(JobFile { job: job.id, content }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dlc_types::source::kept::{KeptColumn, KeptType};
+    use dlc_types::source::listing::{Findings, Survey};
+    use test_fixtures::node;
+
+    use super::*;
+    use crate::tests::{Log, shards_of};
+
+    fn page() -> NewSplit {
+        NewSplit::of_root(node("a"), Cursor::default(), ListedPage::default())
+    }
+
+    fn of_shards(splits: [NewSplit; 2]) -> NewSplits {
+        NewSplits { splits: (1..).map(CursorId).zip(splits).collect(), ..NewSplits::default() }
+    }
+
+    #[test]
+    fn a_page_waits_for_the_ranges_of_earlier_shards() {
+        let log = Log::new(None, shards_of(&[1, 1]));
+        let range = NewSplit { summary: Some(RangeSummary::of(&[])), ..page() };
+        assert_eq!(of_shards([range, page()]).in_order(log.listing(), |_| false), [CursorId(1)]);
+    }
+
+    #[test]
+    fn of_two_shards_with_conflicting_columns_the_proposed_one_stays() {
+        let mut survey = Survey::default();
+        survey.selection.kept = vec![KeptColumn::new("c")];
+        let log = Log::new(None, Findings { survey: Some(survey), ..shards_of(&[1, 1]) });
+        let with_column = |kind, is_proposed| {
+            let mut split = NewSplit { is_proposed, ..page() };
+            split.page.findings.kept = vec![KeptColumn { kind, ..KeptColumn::new("c") }];
+            split
+        };
+        let mut splits =
+            of_shards([with_column(KeptType::Text, false), with_column(KeptType::Boolean, true)]);
+        splits.drop_conflicts(log.listing());
+        assert!(!splits.has(CursorId(1)) && splits.has(CursorId(2)));
+    }
+}

@@ -62,6 +62,9 @@ pub(super) fn with_recent_witness(job: &Job, listing: &Listing) -> Source {
 #[cfg(test)]
 mod tests {
     use dlc_types::JobId;
+    use dlc_types::parts::SettingsTag;
+    use dlc_types::source::listing::{FileStamp, RelativePath};
+    use dlc_types::source::selection::{Run, Selection};
 
     use super::*;
     use crate::tests::one_job;
@@ -81,5 +84,22 @@ mod tests {
             Source { root: "/data".into(), selection: Default::default(), witnesses: None };
         let failure = Some(ShardFailure { has_reached_store: false });
         assert!(evidence(jobs.job(JobId(0)).unwrap(), &source, failure) == Evidence::NeverRead);
+    }
+
+    #[test]
+    fn the_witnesses_of_a_rerun_do_not_show_that_the_store_was_ever_readable() {
+        let jobs = one_job(1, 1);
+        let failure = Some(ShardFailure { has_reached_store: false });
+        let stamp = FileStamp { bytes: 1, revision: 0 };
+        let witness = Witness { path: RelativePath(b"a"[..].into()), stamp, digest: None };
+        for (is_repeated, expected) in
+            [(true, Evidence::NeverRead), (false, Evidence::Inconclusive)]
+        {
+            let witnesses = Some(vec![witness.clone()]);
+            let run = Some(Run { tag: SettingsTag(0), is_repeated, earlier_format: None });
+            let selection = Selection { run, ..Selection::default() }.into();
+            let source = Source { root: "/data".into(), selection, witnesses };
+            assert!(evidence(jobs.job(JobId(0)).unwrap(), &source, failure) == expected);
+        }
     }
 }

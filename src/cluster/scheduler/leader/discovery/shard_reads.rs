@@ -536,3 +536,42 @@ pub(crate) struct Sender<'a> {
     pub(crate) node: &'a NodeId,
     pub(crate) readers: &'a Readers,
 }
+
+#[cfg(test)]
+mod tests {
+    use dlc_types::source::listing::{Findings, ListedPage, Survey};
+    use test_fixtures::node;
+
+    use super::*;
+    use crate::tests::{Log, shards_of};
+
+    const SHARD: CursorId = CursorId(1);
+
+    #[test]
+    fn a_job_says_that_it_verifies_a_changed_shard() {
+        let mut findings = shards_of(&[1]);
+        findings.shards[0].needs_verification = true;
+        let log = Log::new(None, findings);
+        let mut reads = ShardReads::new(Term(1));
+        reads.request(log.job(), &node("a"), Target::Next(SHARD));
+        let expected = "a is reading a changed shard of /data to verify it";
+        assert_eq!(reads.explain(log.job()).as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn only_the_node_that_was_asked_can_answer_a_read() {
+        let log = Log::new(None, Findings { survey: Some(Survey::default()), ..shards_of(&[1]) });
+        let job = log.job();
+        let readers =
+            &Readers::new(vec![node("a"), node("b")], Vec::new(), None, Default::default());
+        for (name, is_accepted) in [("a", true), ("b", false)] {
+            let mut reads = ShardReads::new(Term(1));
+            let id = reads.request(job, &node("a"), Target::Next(SHARD)).request.id;
+            let reply = ReadReply { id, page: ListedPage::default(), summary: None };
+            let sender = Sender { now: Time(0), job, node: &node(name), readers };
+            let mut splits = NewSplits::default();
+            reads.handle_reply(sender, reply, &mut splits, &mut Leases::default());
+            assert_eq!(splits.has(SHARD), is_accepted);
+        }
+    }
+}

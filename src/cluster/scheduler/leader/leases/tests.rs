@@ -43,3 +43,8 @@ fn the_first_row_wins_even_if_its_node_has_lost_the_input() {
     assert_eq!(leases.served(), 4);
     leases.check_states(job);
 }
+
+#[test]
+fn a_node_without_a_lease_has_no_inputs_for_a_task() {
+    assert!(Leases::default().next_inputs(&node("a"), 1).is_empty());
+}

@@ -40,3 +40,25 @@ fn a_postponed_input_never_gets_an_error_row() {
         assert!(!fail(&mut retries, name, &failure));
     }
 }
+
+#[test]
+fn a_url_gets_its_error_row_once_enough_nodes_that_reach_other_hosts_have_failed() {
+    let jobs = one_job(1, 1);
+    let job = jobs.job(JobId(0)).unwrap();
+    let nodes = Vec::from_iter((0..=NODES_MAX).map(|number| node(&format!("n{number}"))));
+    let readers = &Readers::new(nodes.clone(), Vec::new(), None, BTreeSet::new());
+    let node = &nodes[0];
+    let attempt = Attempt { now: Time(0), job, node, evidence: Evidence::SourceWorks, readers };
+    let retry = Retry {
+        input: Arc::new(Pages::default().input(job, 0)),
+        first_failure: Time(0),
+        error_on: None,
+        out_of_reach: nodes[..NODES_MAX].iter().cloned().collect(),
+    };
+    let mut source = SourceHealth::default();
+    for node in &nodes[..NODES_MAX] {
+        assert!(!retry.is_out_of_all_reach(&attempt, &source));
+        source.handle_progress(node);
+    }
+    assert!(retry.is_out_of_all_reach(&attempt, &source));
+}

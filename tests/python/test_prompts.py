@@ -398,12 +398,15 @@ def test_a_second_ctrl_c_ends_at_once(server):
     has_ended.set()
 
 
-def find_key():
-    """Returns the files below the test's directory, and the processes, that show the key."""
+def files_with_key():
+    """Searches the test's directory. The nodes must have ended, because they rename their files."""
     files = [path for path in Path().rglob("*") if path.is_file() and path.name != "endpoint.key"]
-    found = [path for path in files if KEY.encode() in path.read_bytes()]
+    return [path for path in files if KEY.encode() in path.read_bytes()]
+
+
+def processes_with_key():
     processes = psutil.process_iter(["cmdline"], ad_value=[])
-    return found + [it for it in processes if KEY in " ".join(it.info["cmdline"] or [])]
+    return [it for it in processes if KEY in " ".join(it.info["cmdline"] or [])]
 
 
 def leak_key(call):
@@ -433,7 +436,7 @@ def test_the_key_of_a_private_node_appears_nowhere(server, monkeypatch):
     assert "--temporary" in str(found)
     server.reply = lambda call: error(401, f"{KEY[:-3]}... is wrong")
     assert KEY[:-3] not in printed + finish(start(server), 1) + str(found)
-    assert find_key() == []
+    assert processes_with_key() == files_with_key() == []
 
 
 @pytest.fixture
@@ -453,7 +456,8 @@ def nodes(tmp_path, capfd):
             nodes[name] = (start_server(stack, "node", *options, *own), server)
         wait_until(lambda: roles(nodes["n1"][0]).count("standby") == 2)
         yield nodes
-        assert find_key() == []
+        assert processes_with_key() == []
+    assert files_with_key() == []
     assert KEY not in "".join(capfd.readouterr())
 
 

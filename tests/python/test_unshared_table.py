@@ -21,7 +21,11 @@ def run(*words):
 
 
 def entries(directory):
-    return sorted(str(path.relative_to(directory)) for path in Path(directory).rglob("*"))
+    found = []
+    # Unlike `Path.rglob`, this skips a directory that a node deletes meanwhile.
+    for parent, directories, files in os.walk(directory):
+        found += [os.path.relpath(Path(parent, name), directory) for name in directories + files]
+    return sorted(found)
 
 
 def markers(directory):

@@ -69,6 +69,10 @@ use dlc_types::{Time, failpoints};
 use self::event_loop::Sim;
 use self::invariants::Violation;
 
+/// A simulation allocates for every message, and the system's allocator is slower at that.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The number of random seeds in CI. The nightly tests run more.
 const SEEDS: u64 = 36;
 const STEPS: u64 = 30;

@@ -23,9 +23,10 @@ pub fn failpoint_from_env() -> Option<Failpoint> {
 /// by the randomized tests of `dlc-raft`. The next test covers those that need disk faults.
 #[test]
 fn failpoints_are_caught() {
-    const SKIPPED: [Failpoint; 8] = [
-        // These four need a pause at one particular step, and `parts::takeovers` tries each.
+    const SKIPPED: [Failpoint; 9] = [
+        // These five need a pause at one particular step, and `parts::takeovers` tries each.
         Failpoint::PartDeletedUnfenced,
+        Failpoint::RewrittenPartOutranks,
         Failpoint::SupersededPartKept,
         Failpoint::DeposedWriterPublishes,
         Failpoint::RenameAfterLeaseLost,

@@ -169,3 +169,34 @@ fn without_the_hub_only_a_complete_copy_in_the_cache_of_transformers_runs() {
         assert!(text(&output.stderr).contains("from the Hugging Face cache"), "{output:?}");
     }
 }
+
+/// Since version 1.32, `huggingface_hub` keeps a large file in a store that all repositories share.
+/// Its name there has 64 digits, but is not its SHA-256 digest.
+#[test]
+fn a_cached_file_is_checked_by_the_name_of_its_repositorys_blob() {
+    let home = tempfile::tempdir().unwrap();
+    let repository = home.path().join("hub/models--some--bars");
+    let snapshot = repository.join("snapshots").join(COMMIT);
+    let store = home.path().join("hub/blobs/ab");
+    for directory in [&snapshot, &store, &repository.join("blobs")] {
+        fs::create_dir_all(directory).unwrap();
+    }
+    let settings = r#"{"size": 4, "image_mean": [0, 0, 0], "image_std": [1, 1, 1]}"#;
+    fs::write(snapshot.join("config.json"), "{}").unwrap();
+    fs::write(snapshot.join("preprocessor_config.json"), settings).unwrap();
+    let shared = store.join("ab".repeat(32));
+    fs::write(&shared, columns(3, 4)).unwrap();
+    let digest =
+        text(&std::process::Command::new("sha256sum").arg(&shared).output().unwrap().stdout);
+    let blob = repository.join("blobs").join(&digest[..64]);
+    std::os::unix::fs::symlink(&shared, &blob).unwrap();
+    std::os::unix::fs::symlink(&blob, snapshot.join("model.onnx")).unwrap();
+    let model = format!("some/bars@{COMMIT}");
+
+    fs::write(&shared, columns(3, 5)).unwrap();
+    let refusal = text(&infer(home.path(), NOWHERE, &model).stderr);
+    assert!(refusal.contains(shared.to_str().unwrap()), "{refusal}");
+    fs::write(&shared, columns(3, 4)).unwrap();
+    let output = infer(home.path(), NOWHERE, &model);
+    assert!(output.status.success(), "{output:?}");
+}

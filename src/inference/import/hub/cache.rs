@@ -84,11 +84,13 @@ impl CachedSnapshot {
         let mut copy = File::create(path).map_err(HubError::Write)?;
         io::copy(&mut file.take(length), &mut copy).map_err(HubError::Write)?;
         // A snapshot's files are links into `blobs/`, where each file is named after its digest.
-        let blob = directory.resolve(name).map_err(refused)?;
-        if let Some(digest) = blob.file_name().and_then(|name| FileDigest::parse(name.to_str()?))
+        // A large file there is another link, into a store whose names are not such digests.
+        if let Ok(blob) = fs::read_link(self.path.join(name))
+            && let Some(digest) =
+                blob.file_name().and_then(|name| FileDigest::parse(name.to_str()?))
             && !digest.matches(path).map_err(HubError::Write)?
         {
-            return Err(HubError::DamagedCache(blob));
+            return Err(HubError::DamagedCache(directory.resolve(name).map_err(refused)?));
         }
         Ok(())
     }

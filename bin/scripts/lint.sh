@@ -1,20 +1,24 @@
 #!/usr/bin/env bash
-# Runs all static checks. `make lint` runs this script.
+# Runs all static checks, as `make lint` does. With the argument `code`, as in .ci/run, it runs only
+# the formatters, the linters and the type checker of Rust, Python and the shell.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . bin/scripts/common.sh
 
 CARGO=${CARGO:-cargo}
 BIOME=@biomejs/biome@2.6.11
+# The release profile reuses libtorch's C++ wrapper from `make build`.
+flags=(--release --locked --workspace --features dlc-torch/libtorch)
 
 check_rust() {
-    # The release profile reuses libtorch's C++ wrapper from `make build`.
-    local flags=(--release --locked --workspace --features dlc-torch/libtorch)
     "$CARGO" fmt --all --check || fail "some files are not formatted" "Run: cargo fmt --all"
     # With failpoints, because the simulator requires them. Clippy writes no executables.
     "$CARGO" clippy "${flags[@]}" --all-targets --all-features -- -D warnings
     # `--all-targets` leaves this suite out, as plain `cargo test` does.
     "$CARGO" clippy "${flags[@]}" --test cluster --all-features -- -D warnings
+}
+
+check_rust_documentation() {
     RUSTDOCFLAGS="-D warnings" "$CARGO" doc "${flags[@]}" --no-deps --document-private-items
 }
 
@@ -44,12 +48,21 @@ check_browser_code() {
     PATH=$(dirname "$(command -v npx)"):$PATH npx --yes "$BIOME" ci --error-on-warnings
 }
 
+# check_types MYPY: checks each directory alone, because several have a module of the same name.
+check_types() {
+    local typed directory
+    typed=$(git ls-files --cached --others --exclude-standard '*.py' | grep -vxFf bin/scripts/untyped.txt)
+    for directory in $(xargs dirname <<<"$typed" | sort -u); do
+        grep -x "$directory/[^/]*" <<<"$typed" | xargs "$1" --no-error-summary
+    done
+}
+
 check_scripts() {
     local tools
     tools=$(python_environment lint bin/scripts/lint-requirements.txt)
     "$tools/bin/ruff" format --check --no-cache
     "$tools/bin/ruff" check --no-cache
-    "$tools/bin/mypy"
+    check_types "$tools/bin/mypy"
     git ls-files '*.sh' .ci/run bin/deploy/{install,start,uninstall} |
         xargs "$tools/bin/shellcheck" --external-sources --source-path=SCRIPTDIR
 }
@@ -89,13 +102,16 @@ check_dependencies() {
     fi
 }
 
+check_scripts
+check_rust
+[ "${1:-}" != code ] || exit 0
+
 "$PYTHON" -B bin/scripts/check_links.py
 "$PYTHON" -B bin/scripts/check_imports.py
 "$CARGO" metadata --format-version 1 --no-deps --locked | "$PYTHON" -B bin/scripts/check_groups.py
 check_json_readers
 check_report
-check_scripts
 check_workflows
 check_browser_code
-check_rust
+check_rust_documentation
 check_dependencies

@@ -31,7 +31,7 @@ export DLC_BIN = $(abspath $(BIN))
 SUITES := test-python test-reruns test-readers test-failpoints test-fuzz test-models test-engines test-arm test-platforms
 .PHONY: help demo build run-introducer run-node test lint prerequisites deps libtorch gpu-libraries data data-flowers \
 	samples models dist wheel bundle image prepare-tests cluster-test sim chaos examples gpu-test bench \
-	docs graphs bench-report train-lenet train-resnet50 $(SUITES) $(BENCHMARKS)
+	docs graphs bench-report train-lenet train-resnet50 $(SUITES) $(BENCHMARKS) bench-gpu
 
 # A line that begins with `##@` is a heading, and `##` after a target describes that target.
 help:
@@ -98,12 +98,12 @@ chaos: build ## runs ten real nodes under random faults; MINUTES=10, SEED=0 (nee
 examples: build data data-flowers ## runs bin/examples and the commands of the how-to pages; ARGS=
 	@tests/examples/run.sh $(ARGS)
 
-gpu-test: build data-flowers ## compares your GPU with the CPU; DEVICE=cuda, MODEL=, IMAGES=DIR
+gpu-test: build data-flowers ## checks a GPU's rows in both precisions; DEVICE=cuda, MODEL=, IMAGES=DIR
 	@$(FETCH) $(if $(filter webgpu,$(DEVICE)),webgpu,cuda)
-	@test -n "$(MODEL)" || tests/bench/resnet18.sh
-	@$(or $(PYTHON),python3) -B tests/gpu.py $(or $(DEVICE),cuda) $(or $(MODEL),target/resnet18/resnet18.onnx) $(or $(IMAGES),data/flowers)
+	@"$$(tests/support/environment.sh models)/bin/python" -B tests/gpu.py $(or $(DEVICE),cuda) \
+		$(or $(IMAGES),data/flowers) $(or $(MODEL),facebook/dinov2-small microsoft/resnet-50)
 
-bench: ## runs all benchmarks, for hours and as root; SUITE=list shows each of them
+bench: ## runs all benchmarks but gpu, for hours and as root; SUITE=list shows each of them
 ifdef SUITE
 bench: bench-$(SUITE)
 else
@@ -205,7 +205,8 @@ test-failpoints: #: activates each failpoint, and checks that the simulator catc
 test-fuzz: #: fuzzes the decoders, each for 10 minutes; DECODER=image, SECONDS_EACH=60
 	@DECODER="$(DECODER)" bin/scripts/fuzz.sh
 
-test-models: build data data-flowers #: compares exported models with their own libraries; PARTS= (hub shipped shipped-exports shipped-settings architectures wrong-crop reproducible from-torch checkpoints workloads exporters yolo-outputs yolo maps regions full-decode large preprocessing prompts coco), ONLY=REGEX, COCO=DIR
+test-models: build data data-flowers #: compares exported models with their own libraries; PARTS= (hub shipped shipped-exports shipped-settings architectures wrong-crop reproducible from-torch checkpoints workloads exporters rewrites yolo-outputs yolo maps regions full-decode large preprocessing prompts coco), ONLY=REGEX, COCO=DIR
+	@$(CARGO) build --quiet $(FLAGS) --example rewrite
 	@tests/models/run.sh $(PARTS)
 
 test-engines: build #: runs dlc.Predictor in the real Ray, Daft and Spark, and their examples; ARGS=
@@ -229,6 +230,10 @@ bench-peers: build data #: dlc, Ray Data, Daft and a plain script on the same im
 
 bench-pytorch: build data-flowers #: dlc, a PyTorch loop and OpenVINO with the same models from the hub, and the cost of a start; PARTS= (start resnet50 vit dinov2 detr), ROUNDS=, SIZE=
 	@"$$(tests/support/environment.sh models)/bin/python" -B -u tests/bench/peers/hub_models.py $(PARTS)
+
+bench-gpu: build #: dlc and PyTorch scripts on an NVIDIA GPU, in float16; PARTS= (resnet50 vit-b16 dinov2-small clip-l14; also camera four-cores), SIZE=, WORK=DIR, PYTHON= (needs torch for CUDA, torchvision, transformers and pyarrow)
+	@$(FETCH) cuda
+	@$(or $(PYTHON),python3) -B -u tests/bench/gpu/main.py $(PARTS)
 
 bench-sdfs: build #: SDFS, compared with the speed of the disk; PARTS= (files repair), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-sdfs

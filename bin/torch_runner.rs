@@ -19,10 +19,10 @@ fn serve(options: &str) -> io::Result<()> {
     let options: RunnerOptions = serde_json::from_str(options)?;
     let server =
         if options.gpu.is_some() { enter_with_gpus()?.0 } else { Server::enter(Hardware::Cpu)? };
-    let RunnerOptions { architecture, ref input, gpu, arithmetic, .. } = options;
+    let RunnerOptions { architecture, ref input, gpu, execution, .. } = options;
     let gpu = gpu.map(|gpu| gpu.index);
     serve_model(server, &options, |load| {
-        TorchModel::new(architecture, input.clone(), &load.map()?, gpu, arithmetic)
+        TorchModel::new(architecture, input.clone(), &load.map()?, gpu, execution.arithmetic)
     })
 }
 

@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 
 use clap::Parser;
 use dlc_daemon::config::NodeArguments;
@@ -19,10 +19,11 @@ use dlc_messages::{
     CHUNK_MAX, Counter, Frame, PROTOCOL_VERSION, read_frame, read_message, write_chunk,
     write_message,
 };
-use dlc_model::backend::{Backend, BackendError, BackendLoader};
+use dlc_model::backend::{BackendError, BackendLoader, Backends};
 use dlc_model::manifest::Manifest;
 use dlc_model::weights::WeightsFile;
 use dlc_transport::secure::{Channel, Key, Keyring};
+use dlc_types::model::precision::Precision;
 use dlc_types::{
     BlobId, ClusterId, Digest, FileName, NodeId, RequestId, ServerId, StorageId, Term,
 };
@@ -44,7 +45,8 @@ impl BackendLoader for StubLoader {
         &mut self,
         _: &mut Manifest,
         _: &WeightsFile,
-    ) -> Result<Arc<dyn Backend>, BackendError> {
+        _: Precision,
+    ) -> Result<Backends, BackendError> {
         Err(BackendError::Rejected("this test loads no models".into()))
     }
 

@@ -55,6 +55,15 @@ struct JobOutput {
 
 /// Embeds the images of `inputs` on a new cluster with one node.
 fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> JobOutput {
+    run_in("full", inputs, name, configure)
+}
+
+fn run_in(
+    precision: &str,
+    inputs: &Path,
+    name: &str,
+    configure: impl FnOnce(&mut Command),
+) -> JobOutput {
     let dir = inputs.join(name);
     fs::create_dir(&dir).unwrap();
     let mut cluster = Cluster::without_models(&dir);
@@ -62,7 +71,7 @@ fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> JobOu
     cluster.wait_for_members(1);
     let infer =
         ["--json", "infer", "../net.onnx", "../photos", "--task", "embedding", "-v", "--out", "-"];
-    let output = cluster.dlc(name, &infer);
+    let output = cluster.dlc(name, &[&infer[..], &["--precision", precision]].concat());
     let embedding = |line| serde_json::from_str::<Value>(line).unwrap()["embedding"].take();
     let values = |line| serde_json::from_value::<Vec<f64>>(embedding(line)).expect(&output.stderr);
     let embeddings = output.stdout.lines().flat_map(values).collect();
@@ -70,9 +79,51 @@ fn run(inputs: &Path, name: &str, configure: impl FnOnce(&mut Command)) -> JobOu
 }
 
 fn assert_same_rows(actual: &JobOutput, expected: &JobOutput) {
+    assert_close_rows(actual, expected, 1e-3);
+}
+
+fn assert_close_rows(actual: &JobOutput, expected: &JobOutput, difference_max: f64) {
     assert_eq!(actual.embeddings.len(), 4 * IMAGES, "{}", actual.stderr);
     let mut pairs = actual.embeddings.iter().zip(&expected.embeddings);
-    assert!(pairs.all(|(actual, expected)| (actual - expected).abs() < 1e-3));
+    assert!(pairs.all(|(actual, expected)| (actual - expected).abs() < difference_max));
+}
+
+/// Checks that a node gives the CPU's rows in both precisions, and returns the job with `half`.
+/// The tests call this for every kind of candidate that the machine has.
+fn check_both_precisions(dir: &Path, configure: impl Fn(&mut Command, &str)) -> JobOutput {
+    write_inputs(dir);
+    let on_cpu = run(dir, "cpu", |node| drop(node.args(["--device", "cpu"])));
+    assert!(on_cpu.status.contains("net runs on the CPU: cpu"), "{}", on_cpu.status);
+    let full = run(dir, "full", |node| configure(node, "full"));
+    assert_same_rows(&full, &on_cpu);
+    assert!(!full.stderr.contains("float16") && !full.stderr.contains("using"), "{}", full.stderr);
+    let half = run_in("half", dir, "half", |node| configure(node, "half"));
+    assert_close_rows(&half, &on_cpu, 2e-2);
+    half
+}
+
+#[test]
+fn the_candidates_of_this_machine_give_the_rows_of_the_cpu() {
+    let dir = tempfile::tempdir().unwrap();
+    let half = check_both_precisions(dir.path(), |node, _| {
+        node.args(["--device", "auto"]).env("DLC_BFLOAT16", "always");
+    });
+    assert!(half.stderr.contains("float16"), "{}", half.stderr);
+}
+
+#[test]
+fn a_gpu_uses_float16_only_with_half_precision_and_only_if_that_is_faster() {
+    for (half_speedup, decision) in [
+        (8.0, "images/s per GPU); on 8 of your images, the worst cosine"),
+        (0.25, "using float32, because float16 is not clearly faster"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let gpus = SimulatedGpus { image_seconds: 0.001, half_speedup, ..SimulatedGpus::ONE };
+        let half = check_both_precisions(dir.path(), |node, name| {
+            gpus.attach(node, &dir.path().join(format!("{name}-libraries")));
+        });
+        assert!(half.stderr.contains(decision), "{}", half.stderr);
+    }
 }
 
 #[test]
@@ -83,11 +134,7 @@ fn a_job_on_webgpu_gives_the_rows_of_the_cpu() {
         );
     };
     let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    write_inputs(dir);
-    let on_cpu = run(dir, "cpu", |_| ());
-    assert!(on_cpu.status.contains("net runs on the CPU: cpu"), "{}", on_cpu.status);
-    let on_gpu = run(dir, "gpu", |node| {
+    let on_gpu = check_both_precisions(dir.path(), |node, _| {
         node.args(["--device", "webgpu"])
             .env("DLC_GPU_LIBRARIES", dlc_os::cache::installed_directory("gpu").unwrap())
             .env("LD_LIBRARY_PATH", lavapipe.join("lib"))
@@ -97,7 +144,6 @@ fn a_job_on_webgpu_gives_the_rows_of_the_cpu() {
             )
             .env("ORT_WEBGPU_EP_ALLOW_SOFTWARE_ADAPTER", "1");
     });
-    assert_same_rows(&on_gpu, &on_cpu);
     // ONNX Runtime's own record of which provider has each operator.
     let words =
         Vec::from_iter(on_gpu.status.rsplit_once("runs on WebGPU").unwrap().1.split(['(', ' ']));
@@ -107,7 +153,7 @@ fn a_job_on_webgpu_gives_the_rows_of_the_cpu() {
 }
 
 #[test]
-fn batches_shrink_when_memory_runs_out_and_a_wrong_gpu_is_refused() {
+fn batches_shrink_when_memory_runs_out_and_a_wrong_gpu_is_not_used() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     write_inputs(dir);
@@ -115,13 +161,45 @@ fn batches_shrink_when_memory_runs_out_and_a_wrong_gpu_is_refused() {
         run(dir, name, |node| gpus.attach(node, &dir.join(format!("{name}-libraries"))))
     };
     let on_cpu = run(dir, "cpu", |_| ());
-    let small = SimulatedGpus { count: 3, batch_max: 8, roomy_runs: 20, ..SimulatedGpus::ONE };
+    let small = SimulatedGpus { count: 3, batch_max: 8, roomy_runs: 16, ..SimulatedGpus::ONE };
     let small = simulate("small", small);
     assert_same_rows(&small, &on_cpu);
     assert!(small.status.contains("runs on CUDA, 3 x Simulated GPU ("), "{}", small.status);
     let wrong = simulate("wrong", SimulatedGpus { factor: 0.5, ..SimulatedGpus::ONE });
-    assert!(wrong.embeddings.is_empty());
-    assert!(wrong.stderr.contains("`features` differs from the CPU's"), "{}", wrong.stderr);
+    assert_same_rows(&wrong, &on_cpu);
+    let reason = "using the CPU, because float32 on the GPU changes the rows";
+    assert!(wrong.stderr.contains(reason), "{}", wrong.stderr);
+}
+
+#[test]
+fn an_unsupported_gpu_is_named_and_the_others_are_used() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_inputs(dir);
+    let gpus = SimulatedGpus { count: 3, old_count: 1, ..SimulatedGpus::ONE };
+    let job = run(dir, "mixed", |node| gpus.attach(node, &dir.join("libraries")));
+    assert!(job.status.contains("runs on CUDA, 2 x Simulated GPU ("), "{}", job.status);
+    let log = fs::read_to_string(dir.join("mixed.log")).unwrap();
+    assert!(log.contains("GPU 0, Simulated GPU, has compute capability 7.0"), "{log}");
+}
+
+#[test]
+fn an_idle_model_is_unloaded_only_if_the_gpu_is_full() {
+    for (free_bytes, is_kept) in [(80 << 30, true), (1 << 30, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        write_inputs(dir);
+        fs::write(dir.join("other.onnx"), columns(3, 4)).unwrap();
+        let mut cluster = Cluster::without_models(dir);
+        let gpus = SimulatedGpus { free_bytes, ..SimulatedGpus::ONE };
+        start(&mut cluster, dir, "gpu", |node| gpus.attach(node, &dir.join("libraries")));
+        cluster.wait_for_members(1);
+        for model in ["net.onnx", "other.onnx"] {
+            cluster.ok("gpu", &["infer", model, "./photos", "--task", "raw", "-o", "rows.jsonl"]);
+        }
+        let status = cluster.ok("gpu", &["status"]);
+        assert_eq!(status.contains("net runs on CUDA"), is_kept, "{status}");
+    }
 }
 
 #[test]
@@ -136,7 +214,7 @@ fn gpu_and_cpu_nodes_share_a_job() {
     }
     fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
     let mut cluster = Cluster::without_models(dir);
-    let slow = SimulatedGpus { image_seconds: 0.02, ..SimulatedGpus::ONE };
+    let slow = SimulatedGpus { image_seconds: 0.02, batch_max: 4, ..SimulatedGpus::ONE };
     start(&mut cluster, dir, "gpu", |node| slow.attach(node, &dir.join("libraries")));
     cluster.wait_for_members(1);
     let job = cluster.json("gpu", &["infer", "net.onnx", "./photos", "4"])["job"].to_string();
@@ -164,16 +242,20 @@ fn a_node_does_not_start_without_the_device_that_it_was_given() {
     let cluster = Cluster::without_models(dir);
     let refusal = |device, gpus: Option<SimulatedGpus>| {
         let mut node = cluster.node_command("n1", &["--device", device]);
-        gpus.inspect(|gpus| gpus.attach(&mut node, &dir.join("libraries")));
+        gpus.inspect(|gpus| gpus.attach(&mut node, &dir.join(device)));
         let output = node.output().unwrap();
         assert!(!output.status.success());
         String::from_utf8(output.stderr).unwrap()
     };
+    let old_driver = SimulatedGpus { driver_version: 12_040, ..SimulatedGpus::ONE };
+    let old_gpu = SimulatedGpus { old_count: 1, ..SimulatedGpus::ONE };
     for (device, gpus, reason) in [
         ("gpu", None, "expected auto, cpu, cuda, webgpu or cuda:N"),
         ("cuda", None, "libonnxruntime_providers_cuda.so"),
         ("webgpu", None, "libonnxruntime_providers_webgpu.so cannot be found: run `make gpu"),
         ("cuda:1", Some(SimulatedGpus::ONE), "GPU 1 does not exist, because 1 are visible"),
+        ("cuda", Some(old_driver), "supports only CUDA 12.4: install driver 580"),
+        ("cuda:0", Some(old_gpu), "has compute capability 7.0, for which"),
     ] {
         let error = refusal(device, gpus);
         assert!(error.contains(reason), "{error}");
@@ -197,7 +279,9 @@ fn nvidias_own_driver_starts_in_the_sandbox() {
     let mut node = cluster.node_command("n1", &[]);
     let libraries = dir.path().join("libraries");
     SimulatedGpus::ONE.attach(&mut node, &libraries);
-    fs::remove_file(libraries.join("cuda/libcuda.so.1")).unwrap();
+    for name in ["cuda/libcuda.so", "cuda/libcuda.so.1"] {
+        fs::remove_file(libraries.join(name)).unwrap();
+    }
     std::os::unix::fs::symlink(driver, libraries.join("cuda/libcuda.so.1")).unwrap();
     // As root and without Landlock, the driver would create device files that make other nodes look
     // for a GPU.

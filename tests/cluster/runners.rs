@@ -13,6 +13,7 @@ use dlc_model::manifest::Manifest;
 use dlc_model::tensor::{EMBEDDING, InputTensor, PROBABILITIES};
 use dlc_model::weights::WeightsFile;
 use dlc_runners::ModelLoader;
+use dlc_types::model::precision::Precision;
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::measurements::memory_kib;
 use test_support::onnx::columns;
@@ -261,23 +262,27 @@ fn lenet() -> (Manifest, WeightsFile) {
 fn models_with_the_same_weights_share_a_runner_but_not_its_checks() {
     let mut loader = loader();
     let (mut manifest, weights) = lenet();
-    let first = loader.load(&mut manifest, &weights).unwrap();
+    let first = loader.load(&mut manifest, &weights, Precision::Full).unwrap().reference;
     manifest.labels.reverse();
-    assert!(Arc::ptr_eq(&first, &loader.load(&mut manifest, &weights).unwrap()));
+    assert!(Arc::ptr_eq(
+        &first,
+        &loader.load(&mut manifest, &weights, Precision::Full).unwrap().reference
+    ));
     manifest.labels.pop();
-    let error = loader.load(&mut manifest, &weights).err().expect("ten outputs");
+    let error = loader.load(&mut manifest, &weights, Precision::Full).err().expect("ten outputs");
     assert!(error.to_string().contains("the model has 10"), "{error}");
     let mut content = weights.map().unwrap().to_vec();
     *content.last_mut().unwrap() ^= 1;
     let weights = WeightsFile::from_bytes(&content).unwrap();
-    let error = loader.load(&mut manifest, &weights).err().expect("another digest");
+    let error =
+        loader.load(&mut manifest, &weights, Precision::Full).err().expect("another digest");
     assert!(error.to_string().contains("have digest"), "{error}");
 }
 
 #[test]
 fn a_batch_that_exceeds_a_round_keeps_its_order() {
     let (mut manifest, weights) = lenet();
-    let backend = loader().load(&mut manifest, &weights).unwrap();
+    let backend = loader().load(&mut manifest, &weights, Precision::Full).unwrap().reference;
     let image = |index: usize| {
         let values = vec![(index % 7) as f32; manifest.input.len()];
         InputTensor { height: 28, width: 28, values }.into()

@@ -13,6 +13,7 @@
 | `checkpoints` | pickles, PEFT adapters, open_clip, and a detector that pads |
 | `workloads` | published workloads, each with its own library and its own transform |
 | `exporters` | ONNX files without Python, as timm, Keras, Ultralytics and others write them |
+| `rewrites` | the graphs for a GPU, for each shipped graph and for exports of timm and YOLO |
 | `yolo-outputs` | CASES generated outputs of each YOLO task against Ultralytics, from SEED |
 | `yolo` | real exports of all seven tasks against `YOLO.predict`, and training on their boxes |
 | `maps` | segmentation and depth, with random weights, and their memory at 12 megapixels |
@@ -258,6 +259,11 @@ def test_yolo_outputs():
     yolo.check_generated_outputs()
 
 
+def test_rewrites():
+    result = subprocess.run([sys.executable, "-B", ROOT / "tests/models/rewrites.py"])
+    require(result.returncode == 0, "some rewritten graphs are wrong")
+
+
 def test_yolo():
     import yolo
     import yolo_without_boxes
@@ -310,6 +316,7 @@ PARTS = {
     "checkpoints": test_checkpoints,
     "workloads": test_workloads,
     "exporters": test_exporters,
+    "rewrites": test_rewrites,
     "yolo-outputs": test_yolo_outputs,
     "yolo": test_yolo,
     "maps": test_maps,

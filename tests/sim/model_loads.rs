@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dlc_messages::model::ModelFiles;
+use dlc_messages::scheduler::ModelPlacement;
 use dlc_node::io::NodeEvent;
 use dlc_types::Time;
 use dlc_types::failure::LoadFailure;
@@ -68,7 +69,7 @@ impl Sim {
     pub fn load_model(&mut self, id: HostId, files: ModelFiles, needed: BTreeSet<ModelKey>) {
         self.trace.host_event(self.now, id, "load", || format!("{files:?}"));
         let (load_time, mut result) = match self.draw_load(id, &files) {
-            Load::Succeeds(time) => (time, Ok("the CPU".into())),
+            Load::Succeeds(time) => (time, Ok(ModelPlacement::on("the CPU"))),
             // An endpoint needs no memory. A refusal would be its server's, and would end the job.
             Load::Fails(time) if endpoints::is_endpoint(&files.key) => {
                 (time, Err(LoadFailure::Unavailable("the prompt cannot be read".into())))

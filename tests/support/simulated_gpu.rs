@@ -8,7 +8,8 @@ use std::process::Command;
 use crate::root;
 
 const ONNX_RUNTIME: &str = "libonnxruntime.so";
-const OTHER_LIBRARIES: [&str; 6] = [
+const OTHER_LIBRARIES: [&str; 7] = [
+    "libcuda.so",
     "libcuda.so.1",
     "libcudart.so.13",
     "libcublas.so.13",
@@ -22,8 +23,16 @@ const OTHER_LIBRARIES: [&str; 6] = [
 pub struct SimulatedGpus {
     /// The number of GPUs.
     pub count: usize,
-    /// The seconds that a GPU takes per image.
+    /// How many of the first GPUs have the compute capability 7.0, and run no kernel.
+    pub old_count: usize,
+    /// The newest CUDA that the driver supports, such as 13,000 for 13.0.
+    pub driver_version: u32,
+    /// The free memory that the driver reports for each GPU.
+    pub free_bytes: u64,
+    /// The seconds that a GPU takes per image in float32.
     pub image_seconds: f64,
+    /// How many times as fast float16 is.
+    pub half_speedup: f64,
     /// The largest batch that fits into a GPU's memory.
     pub batch_max: usize,
     /// The number of model runs in a process after which only a single image fits into GPU memory.
@@ -36,7 +45,11 @@ impl SimulatedGpus {
     /// A single GPU that gives correct results and adds no latency.
     pub const ONE: SimulatedGpus = SimulatedGpus {
         count: 1,
+        old_count: 0,
+        driver_version: 13_000,
+        free_bytes: 80 << 30,
         image_seconds: 0.0,
+        half_speedup: 4.0,
         batch_max: 1_024,
         roomy_runs: u32::MAX,
         factor: 1.0,
@@ -57,6 +70,10 @@ impl SimulatedGpus {
             format!("-DREAL_LIBRARY={real:?}"),
             format!("-DGPUS={}", self.count),
             format!("-DIMAGE_SECONDS={}", self.image_seconds),
+            format!("-DOLD_GPUS={}", self.old_count),
+            format!("-DDRIVER_VERSION={}", self.driver_version),
+            format!("-DFREE_BYTES={}", self.free_bytes),
+            format!("-DHALF_SPEEDUP={}", self.half_speedup),
             format!("-DBATCH_MAX={}", self.batch_max),
             format!("-DROOMY_RUNS={}", self.roomy_runs),
             format!("-DFACTOR={}", self.factor),

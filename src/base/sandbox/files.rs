@@ -34,7 +34,7 @@ pub(super) const SYSTEM_PATHS: [&str; 9] = [
     "/sys/kernel/mm/transparent_hugepage",
 ];
 /// The paths that GPU drivers read, in addition to [`SYSTEM_PATHS`].
-const GPU_PATHS: [&str; 12] = [
+const GPU_PATHS: [&str; 13] = [
     "/proc/devices",
     "/proc/driver/nvidia",
     "/proc/driver/nvidia-uvm",
@@ -45,6 +45,8 @@ const GPU_PATHS: [&str; 12] = [
     "/sys/dev/char",
     "/sys/devices",
     "/sys/module",
+    // Under WSL, NVIDIA's driver loads its kernels and further libraries from here.
+    "/usr/lib/wsl",
     "/usr/share/drirc.d",
     "/usr/share/libdrm",
 ];

@@ -17,7 +17,7 @@ use dlc_messages::read_message;
 use dlc_messages::scheduler::AssignmentId;
 use dlc_messages::scheduler::leases::InputRef;
 use dlc_messages::scheduler::task::{Prefetch, Task, TaskInput, TaskResult};
-use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, Backends, Placement};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification;
 use dlc_model::tensor::{NamedTensors, PROBABILITIES, Tensor};
@@ -30,6 +30,7 @@ use dlc_transport::secure::{Key, Keyring};
 use dlc_types::input_result::InputFailure;
 use dlc_types::job::{Decoding, OutputSpec};
 use dlc_types::model::ModelKey;
+use dlc_types::model::precision::Precision;
 use dlc_types::{
     Blob, BlobId, ClusterId, Digest, FileName, Health, Incarnation, Index, JobId, LocatedBlob,
     Member, MemberState, NodeId, ServerId, StorageId, Term, Time, WallTime,
@@ -151,15 +152,20 @@ fn located(counter: u64, content: &[u8], holders: Vec<Member>) -> LocatedBlob {
 #[derive(Default)]
 struct BrightnessLoader(Arc<AtomicUsize>);
 
+pub(crate) fn loaded_model() -> LoadedModel {
+    LoadedModel::new(Backends::only(Arc::new(BrightnessBackend(4))), manifest(), Precision::Full)
+}
+
 impl BackendLoader for BrightnessLoader {
     fn load(
         &mut self,
         manifest: &mut Manifest,
         weights: &WeightsFile,
-    ) -> Result<Arc<dyn Backend>, BackendError> {
+        _: Precision,
+    ) -> Result<Backends, BackendError> {
         self.0.fetch_add(1, Ordering::SeqCst);
         match &weights.map().expect("mapped")[..] {
-            b"weights" => Ok(Arc::new(BrightnessBackend(manifest.input.len()))),
+            b"weights" => Ok(Backends::only(Arc::new(BrightnessBackend(manifest.input.len())))),
             _ => Err(BackendError::Rejected("invalid weights".into())),
         }
     }
@@ -484,7 +490,7 @@ fn hinted_inputs_are_prefetched() {
     let scrubber =
         Scrubber { blobs: blobs.clone(), shared: shared("me").0, driver_requests: bounded(0).0 };
     let models = ModelCache::default();
-    let loaded = LoadedModel::new(Arc::new(BrightnessBackend(4)), manifest());
+    let loaded = loaded_model();
     models.insert(model_key(), Time(0), loaded);
     let reader = ReplicaReader::new(&scrubber);
     let in_place = InPlaceReader::new(Default::default());

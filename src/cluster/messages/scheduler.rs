@@ -356,13 +356,13 @@ pub struct WorkerStatus {
     /// The task that the worker runs, if any.
     pub running: Option<RunningTask>,
     /// The loaded models, and what they run on.
-    pub models: BTreeMap<ModelKey, DeviceName>,
+    pub models: BTreeMap<ModelKey, ModelPlacement>,
     /// The models that failed to load, or whose runners keep failing.
     pub failed_models: BTreeMap<ModelKey, LoadFailure>,
     /// The models of unfinished jobs that have failed to load, or have been loading for too long.
     /// The node takes tasks of other jobs meanwhile.
     pub overdue_models: BTreeSet<ModelKey>,
-    /// The number of images that the node processes concurrently. A smaller task underutilizes it.
+    /// The number of images that the node's CPU processes at once. A smaller task underutilizes it.
     pub parallelism: u16,
     /// Whether the node runs models and decoders without their sandbox.
     pub is_unconfined: bool,
@@ -387,6 +387,23 @@ pub struct WorkerStatus {
 
 /// The device that runs a model, as a phrase such as "the CPU" that completes "MODEL runs on".
 pub type DeviceName = Arc<str>;
+
+/// Where a node runs a loaded model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelPlacement {
+    /// The device that runs the model.
+    pub device: DeviceName,
+    /// For a model on GPUs, the number of images in one batch for each GPU. It takes the place of
+    /// [`WorkerStatus::parallelism`].
+    pub parallelism: Option<u16>,
+}
+
+impl ModelPlacement {
+    /// Returns the placement of a model on a `device` that is no GPU.
+    pub fn on(device: &str) -> ModelPlacement {
+        ModelPlacement { device: device.into(), parallelism: None }
+    }
+}
 
 /// A worker's report to the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use dlc_messages::membership::{JoinRefusal, JoinStatus};
 use dlc_messages::model::ModelFiles;
 use dlc_messages::peer::PeerMessage;
 use dlc_messages::results::ResultSummary;
-use dlc_messages::scheduler::DeviceName;
+use dlc_messages::scheduler::ModelPlacement;
 use dlc_messages::scheduler::held::{PartOrder, PartReport};
 use dlc_messages::scheduler::listing::ListRequest;
 use dlc_messages::scheduler::task::{Listed, Task, TaskResult};
@@ -190,7 +190,7 @@ pub enum NodeEvent {
         /// The version that was to be loaded.
         model: ModelKey,
         /// The device on which the model is now loaded, or why loading has failed.
-        result: Result<DeviceName, LoadFailure>,
+        result: Result<ModelPlacement, LoadFailure>,
     },
     /// These models were evicted to make room for another one.
     ModelsEvicted(Vec<ModelKey>),

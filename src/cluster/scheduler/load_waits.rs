@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dlc_messages::scheduler::DeviceName;
+use dlc_messages::scheduler::ModelPlacement;
 use dlc_types::Time;
 use dlc_types::model::ModelKey;
 
@@ -41,7 +41,7 @@ impl LoadWaits {
         &mut self,
         now: Time,
         needed: BTreeSet<&ModelKey>,
-        loaded: &BTreeMap<ModelKey, DeviceName>,
+        loaded: &BTreeMap<ModelKey, ModelPlacement>,
     ) {
         self.0.retain(|model, _| needed.contains(model));
         for model in needed {
@@ -99,7 +99,7 @@ mod tests {
             waits.update(
                 at(start + 5),
                 [&model].into(),
-                &[(model.clone(), "the CPU".into())].into(),
+                &[(model.clone(), ModelPlacement::on("the CPU"))].into(),
             );
         }
         // The job ends, and a later job gets a wait of its own.

@@ -86,6 +86,17 @@ pub enum Samples {
 }
 
 impl InputImage<'_> {
+    /// Generates an image with gradients and edges, and a different pattern in each channel.
+    pub fn pattern(width: u32, height: u32) -> InputImage<'static> {
+        let pixel = |index: u32| {
+            let x = index % width * 255 / width;
+            let y = index / width * 255 / height;
+            [x, y, x ^ y].map(|value| value as u8)
+        };
+        let layout = Layout::new(height, width, Samples::Pixels(3));
+        InputImage { layout, bytes: (0..width * height).flat_map(pixel).collect() }
+    }
+
     /// Returns the same image without copying its bytes.
     pub fn borrowed(&self) -> InputImage<'_> {
         InputImage { layout: self.layout, bytes: self.bytes[..].into() }

@@ -3,18 +3,19 @@
 //! `dlc_runners` implements these traits, and `bin/node.rs` passes the implementation to the
 //! daemon. The daemon's tests use a stub, so they start no runner processes.
 
-mod bfloat16;
+mod candidate;
 mod device;
 mod error;
 mod runtime;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_image::InputImage;
-use dlc_types::model::precision::Arithmetic;
+use dlc_types::model::precision::Precision;
 
-pub use self::bfloat16::{Bfloat16Backend, Bfloat16Obstacle};
+pub use self::candidate::{
+    Backends, Candidate, Execution, GraphForm, Obstacle, Processor, StartedCandidate, Timing,
+};
 pub use self::device::{Device, GpuError, UnknownDevice};
 pub use self::error::{BackendError, SignatureError, WeightsError};
 pub use self::runtime::Runtime;
@@ -22,10 +23,10 @@ use crate::manifest::Manifest;
 use crate::tensor::NamedTensors;
 use crate::weights::WeightsFile;
 
-/// Creates a [`Backend`] for each model that a node loads.
+/// Creates the [`Backends`] of each model that a node loads.
 pub trait BackendLoader: Send {
-    /// Loads a model, and tests it with a warm-up unless an earlier load has. Models with
-    /// the same weights may share a backend. Replaces an
+    /// Loads a model in the ways that `precision` allows, and tests it with a warm-up unless an
+    /// earlier load has. Models with the same weights may share their backends. Replaces an
     /// [`Activation::Auto`](crate::manifest::Activation::Auto) in `manifest` if the warm-up shows
     /// whether that output holds logits or probabilities.
     ///
@@ -36,26 +37,14 @@ pub trait BackendLoader: Send {
         &mut self,
         manifest: &mut Manifest,
         weights: &WeightsFile,
-    ) -> Result<Arc<dyn Backend>, BackendError>;
+        precision: Precision,
+    ) -> Result<Backends, BackendError>;
 
-    /// Loads a model once more, in bfloat16. The caller still holds the result of
-    /// [`BackendLoader::load`] for the same `manifest` and `weights`.
-    ///
-    /// # Errors
-    ///
-    /// Fails unless bfloat16 works on this machine, and is clearly faster.
-    fn load_bfloat16(
-        &mut self,
-        _manifest: &Manifest,
-        _weights: &WeightsFile,
-    ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
-        Err(Bfloat16Obstacle::NoInstructions)
-    }
-
-    /// Returns whether a model whose weights file has this size is certain to fit in memory.
+    /// Returns whether a model whose weights file has this size is certain to fit in memory,
+    /// and in that of the GPUs.
     fn has_room_for(&self, weights_bytes: u64) -> bool;
 
-    /// Returns the number of images that this machine processes in parallel.
+    /// Returns the number of images that this machine's CPU processes in parallel.
     fn parallelism(&self) -> u16;
 }
 
@@ -102,11 +91,6 @@ pub trait Backend: Send + Sync {
 
     /// Returns the devices that run the model, and its preferred batch size.
     fn placement(&self) -> &Placement;
-
-    /// Returns the type of the numbers with which the runners compute.
-    fn arithmetic(&self) -> Arithmetic {
-        Arithmetic::Float32
-    }
 
     /// Returns the time spent on inference so far, averaged over the subprocesses that run the
     /// model.

@@ -1,8 +1,9 @@
-//! Compares results with a reference: an exported model with its Python original, or bfloat16 with
-//! float32. Each comparison returns how close the two are, or a [`Mismatch`] beyond the caller's
+//! Compares results with a reference: an exported model with its Python original, or a faster
+//! execution with the CPU's float32. Each comparison returns how close the two are, or a [`Mismatch`] beyond the caller's
 //! limit. NaN is beyond every limit.
 
 mod boxes;
+mod limits;
 
 use std::collections::HashMap;
 
@@ -10,6 +11,7 @@ use dlc_types::model::OutputKind;
 use serde::Deserialize;
 
 pub use self::boxes::{BoxLimits, BoxMatch, Position};
+pub use self::limits::Limits;
 use crate::postprocess::classification;
 use crate::postprocess::detection::{BoxDetail, Detection};
 
@@ -53,8 +55,16 @@ fn length(vector: &[f32]) -> f64 {
     dot(vector, vector).sqrt()
 }
 
-/// Returns the L2 distance between two values of the output `name`, relative to the norm of
-/// `expected`.
+/// Returns the L2 distance between two vectors, relative to the norm of `expected`.
+pub fn distance(actual: &[f32], expected: &[f32]) -> f64 {
+    if actual.len() != expected.len() {
+        return 1.0;
+    }
+    let difference: Vec<f32> = actual.iter().zip(expected).map(|(a, b)| a - b).collect();
+    length(&difference) / length(expected).max(NEGLIGIBLE_LENGTH)
+}
+
+/// Returns the [`distance`] between two values of the output `name`.
 ///
 /// # Errors
 /// The distance exceeds `error_max`.
@@ -64,12 +74,7 @@ pub fn output(
     expected: &[f32],
     error_max: f64,
 ) -> Result<f64, Mismatch> {
-    let difference: Vec<f32> = actual.iter().zip(expected).map(|(a, b)| a - b).collect();
-    let error = if actual.len() == expected.len() {
-        length(&difference) / length(expected).max(NEGLIGIBLE_LENGTH)
-    } else {
-        1.0
-    };
+    let error = distance(actual, expected);
     if error <= error_max { Ok(error) } else { Err(Mismatch::Output { name: name.into(), error }) }
 }
 

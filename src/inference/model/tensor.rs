@@ -63,6 +63,27 @@ impl Tensor {
         self.shape.iter().filter(|size| **size != 1).count() <= 1
     }
 
+    /// Returns whether no element is NaN or infinite.
+    pub fn is_finite(&self) -> bool {
+        match &self.elements {
+            // Unlike `all`, a fold without an early exit is vectorized.
+            Elements::Floats(values) => {
+                values.iter().fold(true, |is_finite, value| is_finite & value.is_finite())
+            }
+            Elements::Integers(_) => true,
+        }
+    }
+
+    /// Keeps only the first `count` slices of the first dimension, which must have that many.
+    pub fn truncate(&mut self, count: usize) {
+        self.shape[0] = count;
+        let length = self.shape.iter().product();
+        match &mut self.elements {
+            Elements::Floats(values) => values.truncate(length),
+            Elements::Integers(values) => values.truncate(length),
+        }
+    }
+
     /// Returns the slice at `index` of the first dimension, without that dimension.
     ///
     /// # Panics

@@ -19,6 +19,7 @@ use memmap2::{Mmap, MmapOptions, UncheckedAdvice};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
 pub use self::cache::WeightsCache;
+use crate::backend::{BackendError, WeightsError};
 
 /// The size of one read. It is large enough for BLAKE3's vector code, and stays in the CPU's cache.
 const READ_BYTES: usize = 256 << 10;
@@ -117,6 +118,20 @@ impl WeightsFile {
         let mut hasher = blake3::Hasher::new();
         io::copy(&mut self.reader(), &mut hasher)?;
         Ok(Digest(*hasher.finalize().as_bytes()))
+    }
+
+    /// Checks that the file still has the digest that it had when it was first read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file has been damaged since, or cannot be read.
+    pub fn verify_again(&self) -> Result<(), BackendError> {
+        let expected = self.digest().map_err(BackendError::unreadable)?;
+        let actual = self.hash().map_err(BackendError::unreadable)?;
+        if actual != expected {
+            return Err(WeightsError::DigestMismatch { expected, actual }.into());
+        }
+        Ok(())
     }
 
     /// Returns a reader of the weights, which fails if the file is too short.

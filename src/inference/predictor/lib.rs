@@ -53,9 +53,10 @@
 //! | A decoder does not finish. | Its file gets an error row, and the [`pool`] replaces its thread. |
 //! | A batch fails, but its runner passes the test image. | Each image runs again alone. One that fails again gets an error row. |
 //! | A runner dies, or fails on the test image. | No image is blamed. The model is loaded again, and the batch goes into [`Quarantine`]. |
-//! | A batch fails in bfloat16. | It runs again in float32: see [`precision`]. |
+//! | A batch fails on a GPU or in 16 bits. | A safer execution computes it again: see [`checks`]. |
 //! | A decoder kills this process. | The process that retries must call [`decoder::set_isolated`]. |
 
+mod checks;
 pub mod decoder;
 mod extra_values;
 mod feed;
@@ -63,18 +64,17 @@ mod lookahead;
 mod model;
 mod pass;
 mod pool;
-mod precision;
 mod predictor;
 mod quarantine;
 mod region_input;
 mod regions;
 mod views;
 
+pub use self::checks::CandidateChecks;
 pub use self::feed::Feed;
 pub use self::lookahead::Lookahead;
 pub use self::model::{LoadedModel, RowSize, RowSpec};
 pub use self::pass::{Pass, PassResult, PassTimes};
-pub use self::precision::PrecisionChecks;
 pub use self::predictor::{ImageFile, Predictor, Row};
 pub use self::quarantine::Quarantine;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use dlc_image::{InputSpec, View};
 use dlc_model::backend::{
-    Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, WeightsError,
+    Backend, BackendError, BackendLoader, Backends, Candidate, Placement, WeightsError,
 };
 use dlc_model::manifest::{Manifest, Output, Role};
 use dlc_model::postprocess::classification::LabelSet;
@@ -25,7 +25,7 @@ use dlc_types::model::precision::Precision;
 use dlc_types::outcome::Outcome;
 
 use self::bundle::LoadedExtra;
-use crate::precision::{HalfPrecision, PrecisionChecks};
+use crate::checks::{CandidateChecks, CheckedModel};
 use crate::views::{DecodeSpec, ViewSpec};
 
 /// The maximum number of values in the output tensors of one batch, which is 128 MiB. The outputs
@@ -76,7 +76,7 @@ pub enum RowSize {
 pub(crate) struct PassContext<'a> {
     pub(crate) row_size: RowSize,
     pub(crate) stop: &'a StopSignal,
-    pub(crate) checks: &'a PrecisionChecks,
+    pub(crate) checks: &'a CandidateChecks,
 }
 
 /// Sees the tensors of each image, before the postprocessor consumes them.
@@ -113,10 +113,10 @@ pub(crate) struct FailedBatch {
 
 /// A model whose runners have started.
 pub struct LoadedModel {
-    /// The interface to the subprocesses that execute the model.
-    pub backend: Arc<dyn Backend>,
-    /// With half precision, the same model in bfloat16, or why this machine stays in float32.
-    pub(crate) bfloat16: Option<Result<Bfloat16Backend, Bfloat16Obstacle>>,
+    /// The subprocesses that execute the model.
+    pub backends: Backends,
+    /// What the user has allowed.
+    pub(crate) precision: Precision,
     /// The model's manifest, completed with what the warm-up run has found out.
     pub manifest: Manifest,
     /// The model of `--each-box`, which runs on the crop of each detected box.
@@ -129,9 +129,9 @@ pub struct LoadedModel {
 
 impl LoadedModel {
     /// Wraps the running subprocesses of a single model.
-    pub fn new(backend: Arc<dyn Backend>, manifest: Manifest) -> LoadedModel {
+    pub fn new(backends: Backends, manifest: Manifest, precision: Precision) -> LoadedModel {
         let name = manifest.first_name().to_string();
-        LoadedModel { backend, bfloat16: None, manifest, each_box: None, extras: Vec::new(), name }
+        LoadedModel { backends, precision, manifest, each_box: None, extras: Vec::new(), name }
     }
 
     /// Starts the subprocesses of a model, and of its models for `--each-box` and `--also`.
@@ -163,11 +163,8 @@ impl LoadedModel {
         let offset = manifest.each_box.as_ref().map_or(u64::MAX, |second| second.offset as u64);
         let (own, rest) = weights::split_at(weights, offset);
         let [own] = &own[..] else { return Err(WeightsError::Misaligned.into()) };
-        let backend = loader.load(&mut manifest, own)?;
-        let mut model = LoadedModel::new(backend, manifest);
-        if precision == Precision::Half {
-            model.bfloat16 = Some(loader.load_bfloat16(&model.manifest, own));
-        }
+        let backends = loader.load(&mut manifest, own, precision)?;
+        let mut model = LoadedModel::new(backends, manifest, precision);
         if let Some(second) = &model.manifest.each_box {
             model.each_box =
                 Some(LoadedModel::load(loader, second.manifest.clone(), &rest, precision)?.into());
@@ -175,17 +172,29 @@ impl LoadedModel {
         Ok(model)
     }
 
+    /// Returns where the model runs, unless a job rejects that.
+    pub fn placement(&self) -> &Placement {
+        self.backends.best().placement()
+    }
+
+    /// Iterates over the reference, and over the candidates in float32 that have started.
+    fn float32_backends(&self) -> impl Iterator<Item = &dyn Backend> {
+        let candidates = self.backends.candidates.iter();
+        let float32 = candidates.filter(|candidate| !candidate.execution.is_half());
+        float32.filter_map(Candidate::backend).chain([&*self.backends.reference])
+    }
+
     /// Returns whether any of the model's subprocesses has exited, so that the model must be loaded
-    /// again. A runner in bfloat16 does not count, because float32 can take its place.
+    /// again. A runner in 16 bits does not count, because float32 can take its place.
     pub fn has_exited(&self) -> bool {
-        self.backend.has_exited()
+        self.float32_backends().any(Backend::has_exited)
             || self.each_box.as_deref().is_some_and(LoadedModel::has_exited)
             || self.extras.iter().any(|extra| extra.model.has_exited())
     }
 
     /// Runs the test image of this model, and of its models for `--each-box` and `--also`.
     pub(crate) fn check_health(&self) -> Result<(), BatchError> {
-        self.check_health_of(&*self.backend)?;
+        self.float32_backends().try_for_each(|backend| self.check_health_of(backend))?;
         if let Some(second) = &self.each_box {
             second.check_health()?;
         }
@@ -210,10 +219,8 @@ impl LoadedModel {
     }
 
     fn own_busy_time(&self) -> Duration {
-        match &self.bfloat16 {
-            Some(Ok(bfloat16)) => self.backend.busy_time() + bfloat16.backend.busy_time(),
-            _ => self.backend.busy_time(),
-        }
+        let candidates = self.backends.candidates.iter().filter_map(Candidate::backend);
+        candidates.chain([&*self.backends.reference]).map(Backend::busy_time).sum()
     }
 
     /// Returns the `reason` of an error row with the name of this model before it. Among several
@@ -260,21 +267,22 @@ impl LoadedModel {
         spec: &RowSpec,
         context: PassContext,
     ) -> Result<Vec<Outcome>, BatchError> {
-        match self.bfloat16 {
-            Some(_) => HalfPrecision { model: self, spec, context }.run(views),
-            None => self.run_in_float32(views, spec, context, &mut |_, _| {}),
+        if self.backends.candidates.is_empty() {
+            return self.run_on_reference(views, spec, context, &mut |_, _| {});
         }
+        CheckedModel { model: self, spec, context }.run(views)
     }
 
-    /// Like [`LoadedModel::run`], but never uses bfloat16.
-    pub(crate) fn run_in_float32(
+    /// Like [`LoadedModel::run`], but always on the CPU in float32.
+    pub(crate) fn run_on_reference(
         &self,
         views: &[Arc<View>],
         spec: &RowSpec,
         context: PassContext,
         observe: Observer,
     ) -> Result<Vec<Outcome>, BatchError> {
-        match self.run_once(&*self.backend, views, spec, context, observe) {
+        let reference = &*self.backends.reference;
+        match self.run_once(reference, views, spec, context, observe) {
             Err(error) if error.failure.fault == Fault::Input => {}
             result => return result,
         }
@@ -283,7 +291,7 @@ impl LoadedModel {
             if context.stop.is_raised() {
                 return Err(BatchError::stopped());
             }
-            match self.run_once(&*self.backend, single_view, spec, context, observe) {
+            match self.run_once(reference, single_view, spec, context, observe) {
                 Ok(outcome) => outcomes.extend(outcome),
                 Err(error) if error.failure.fault == Fault::Input => {
                     outcomes.push(Outcome::Error(error.failure.reason));
@@ -353,19 +361,19 @@ impl LoadedModel {
 
     /// Returns the largest batch size that the backend and [`OUTPUT_VALUES_MAX`] allow.
     pub(crate) fn batch_size_max(&self, spec: &RowSpec) -> usize {
-        let LoadedModel { backend, manifest, .. } = self;
+        let manifest = &self.manifest;
         let postprocessor = self.postprocessor(spec);
         let names = postprocessor.outputs();
         let used = manifest.outputs.iter().filter(|output| names.contains(&output.name.as_str()));
         let values = used.map(|output| estimate_length(output, &manifest.input));
         let by_outputs = (OUTPUT_VALUES_MAX / values.fold(1, u64::saturating_add)).max(1) as usize;
-        backend.placement().batch_size.min(by_outputs)
+        self.placement().batch_size.min(by_outputs)
     }
 
     /// Returns a batch size that divides `image_count` images evenly, so that all of the model's
     /// subprocesses finish together.
     pub(crate) fn batch_size(&self, image_count: usize, spec: &RowSpec) -> usize {
-        let placement = self.backend.placement();
+        let placement = self.placement();
         let size_max = self.batch_size_max(spec);
         let images = image_count.max(1);
         let batch_count = images.div_ceil(size_max).next_multiple_of(placement.runners);

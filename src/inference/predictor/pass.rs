@@ -14,11 +14,11 @@ use dlc_types::metrics::stages::{Stage, StageTimes};
 use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
 use parking_lot::{Mutex, RwLock};
 
+use crate::checks::CandidateChecks;
 use crate::decoder::{self, Prepared};
 use crate::extra_values::ExtraValues;
 use crate::feed::{Batch, Feed};
 use crate::model::{FailedBatch, LoadedModel, PassContext, RowSize, RowSpec, blame_image};
-use crate::precision::PrecisionChecks;
 use crate::quarantine::Quarantine;
 use crate::regions::Regions;
 
@@ -47,9 +47,9 @@ pub struct Pass {
     /// The pass begins no further batch once its rows have this many bytes. The default is no
     /// limit.
     pub row_bytes_max: usize,
-    /// What is known about bfloat16. All passes of one job should share this, so that only the
-    /// first has to check. By default, nothing is known.
-    pub checks: Arc<PrecisionChecks>,
+    /// What is known about the model's candidates. All passes of one job should share this, so
+    /// that only the first has to check. By default, nothing is known.
+    pub checks: Arc<CandidateChecks>,
     /// Held by each running batch, and exclusively by a quarantined image, which must run alone.
     running: RwLock<()>,
     /// When the work on the first tile or crop began, which starts the time slice.
@@ -151,7 +151,6 @@ impl Pass {
         quarantine: &Mutex<Quarantine>,
         on_batch: impl Fn(usize) + Sync,
     ) -> PassResult {
-        let backend = &self.model.backend;
         let earlier_decoding = decoder::total_time();
         let earlier_inference = self.model.busy_times();
         let result = Mutex::new(PassResult::default());
@@ -171,7 +170,7 @@ impl Pass {
             // The tiles of one image keep all runners busy, and two such images may not fit into
             // memory.
             Some(_) => 1,
-            None => batches.min(BATCHES_PER_RUNNER * backend.placement().runners),
+            None => batches.min(BATCHES_PER_RUNNER * self.model.placement().runners),
         };
         std::thread::scope(|scope| {
             for _ in 1..threads {
@@ -194,18 +193,18 @@ impl Pass {
         for (now, earlier) in self.model.busy_times().into_iter().zip(earlier_inference) {
             result.times.inference.push(now.saturating_sub(earlier));
         }
-        result.times.is_on_gpu = backend.placement().is_on_gpu;
+        result.times.is_on_gpu = self.checks.is_on_gpu(&self.model);
         result
     }
 
     /// Returns why a runner has broken during the pass, given the `failure` of its batches.
     fn final_failure(&self, failure: Option<Failure>, quarantine: &Quarantine) -> Option<Failure> {
-        let bfloat16_failure = self.checks.take_runner_failure();
+        let half_failure = self.checks.take_runner_failure();
         let failure = match failure {
             Some(failure) => failure,
             // The runner has died between two batches, and its test image says how.
             None if self.model.has_exited() => self.model.check_health().err()?.failure,
-            None => return bfloat16_failure,
+            None => return half_failure,
         };
         if !quarantine.is_model_at_fault() {
             return Some(failure);

@@ -17,11 +17,11 @@ use dlc_types::model::precision::{ArithmeticChoice, Precision};
 use dlc_types::outcome::Outcome;
 use parking_lot::Mutex;
 
+use crate::checks::CandidateChecks;
 use crate::decoder;
 use crate::feed::Feed;
 use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
-use crate::precision::PrecisionChecks;
 use crate::quarantine::Quarantine;
 
 /// The maximum number of images in one attempt to run the model. When the model's subprocess dies,
@@ -62,7 +62,7 @@ pub struct Predictor<'a> {
     precision: Precision,
     model: Arc<LoadedModel>,
     quarantine: Mutex<Quarantine>,
-    checks: Arc<PrecisionChecks>,
+    checks: Arc<CandidateChecks>,
     /// Waits before a restart. Tests replace the function, so that they need not wait.
     pub(crate) sleep: fn(Duration),
 }
@@ -127,7 +127,7 @@ impl<'a> Predictor<'a> {
     /// batch, which is decoded before it runs.
     fn pass_size(&self, file_count: usize, spec: &RowSpec) -> usize {
         let has_all_cores = compute_threads::count() == compute_threads::cores();
-        if has_all_cores || self.model.backend.placement().is_on_gpu {
+        if has_all_cores || self.model.placement().is_on_gpu {
             PASS_IMAGES_MAX
         } else {
             self.model.batch_size(file_count, spec)

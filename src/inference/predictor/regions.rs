@@ -95,7 +95,7 @@ impl<'a> Regions<'a> {
             (Some(second), Some(spec)) if kind == RegionKind::Crop => (&**second, spec),
             _ => (self.model, self.spec.clone()),
         };
-        let runners = model.backend.placement().runners;
+        let runners = model.placement().runners;
         let stage = kind as usize;
         let batch_size = self.batch_sizes[stage].min(model.batch_size_max(&spec));
         let Step { regions, views } = self.cut(kind, runners * batch_size, &model.manifest.input);
@@ -195,7 +195,7 @@ fn run_on_all_runners(
     spec: &RowSpec,
     context: PassContext,
 ) -> Result<Vec<Outcome>, BatchError> {
-    let size = views.len().div_ceil(model.backend.placement().runners).max(1);
+    let size = views.len().div_ceil(model.placement().runners).max(1);
     let mut batches = views.chunks(size);
     let Some(first) = batches.next() else { return Ok(Vec::new()) };
     let run = |batch| model.run(batch, spec, context);

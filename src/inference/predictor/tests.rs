@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crossbeam_channel::bounded;
 use dlc_image::{InputImage, Warning};
-use dlc_model::backend::{Backend, BackendError, BackendLoader, Placement};
+use dlc_model::backend::{Backend, BackendError, BackendLoader, Backends, Placement};
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
@@ -68,19 +68,20 @@ impl BackendLoader for FakeLoader {
         &mut self,
         _: &mut Manifest,
         _: &WeightsFile,
-    ) -> Result<Arc<dyn Backend>, BackendError> {
+        _: Precision,
+    ) -> Result<Backends, BackendError> {
         if self.capacity == Some(self.loads) {
             return Err(BackendError::ModelOutOfMemory);
         }
         self.loads += 1;
         let is_faulty = self.loads <= self.fault.runners;
         let good_requests = if is_faulty { self.fault.good_requests } else { usize::MAX };
-        Ok(Arc::new(FakeRunner {
+        Ok(Backends::only(Arc::new(FakeRunner {
             number: self.loads as u32,
             symptom: self.fault.symptom,
             good_requests: good_requests.into(),
             is_dead: false.into(),
-        }))
+        })))
     }
 
     fn has_room_for(&self, _: u64) -> bool {

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use dlc_model::backend::{BackendError, Device};
+use dlc_model::backend::{BackendError, Device, GpuError};
 use dlc_os::terminal::FOR_USER;
-use dlc_sandbox::{OWN_PROGRAM, Sandbox, SandboxError};
+use dlc_sandbox::Sandbox;
 
-use crate::gpu::{Gpu, Provider};
-use crate::open_gpu::GPU_PROBE_WORKLOAD;
+use crate::gpu::{Gpu, GpuProperties, Inventory, Provider, cuda};
+use crate::open_gpu::Question;
 
 /// Files that indicate an NVIDIA GPU. `/dev/dxg` is the GPU device of WSL.
 const NVIDIA_FILES: [&str; 3] = ["/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg"];
@@ -32,6 +32,12 @@ pub(crate) struct Gpus {
     pub(crate) description: String,
     /// Whether a model that cannot run on the GPUs may fall back to the CPU.
     pub(crate) is_optional: bool,
+    /// The number of multiprocessors of the smallest GPU.
+    pub(crate) multiprocessors: u32,
+    pub(crate) driver_version: Option<u32>,
+    /// Keeps the driver initialized. Without its persistence daemon, NVIDIA's driver shuts a GPU
+    /// down when its last process ends.
+    _probe: Sandbox,
 }
 
 impl Gpus {
@@ -63,37 +69,77 @@ impl Gpus {
         None
     }
 
-    /// Selects the GPU with this `index`, or all GPUs. Fails unless a test model runs on the first
-    /// selected GPU.
+    /// Selects the GPU with this `index`, or all GPUs that work.
     fn discover(provider: Provider, index: Option<u8>) -> Result<Gpus, DeviceError> {
-        let names = list_names(Gpu { provider, index: index.unwrap_or(0) });
-        let names = names.map_err(|cause| DeviceError::Gpu(provider, cause))?;
-        let is_selected = |(at, _): &(u8, String)| index.is_none_or(|index| index == *at);
-        let selected = Vec::from_iter((0..=u8::MAX).zip(names).filter(is_selected));
-        let mut description = provider.to_string();
-        for equal in selected.chunk_by(|(_, first), (_, second)| first == second) {
-            description += &match equal {
-                [(_, name)] if name.is_empty() => String::new(),
-                [(_, name)] => format!(", {name}"),
-                _ => format!(", {} x {}", equal.len(), equal[0].1),
-            };
+        let failed = |cause| DeviceError::Gpu(provider, cause);
+        let (Inventory { driver_version, gpus }, probe) =
+            Question::Inventory(provider).ask().map_err(failed)?;
+        let missing = GpuError::NoSuchGpu { index: index.unwrap_or(0), count: gpus.len() };
+        let mut usable = Vec::new();
+        let mut errors = Vec::new();
+        for (position, properties) in (0..=u8::MAX).zip(gpus) {
+            if index.is_none_or(|index| index == position) {
+                let gpu = Gpu { provider, index: position };
+                match check(gpu, &properties) {
+                    Ok(()) => usable.push((gpu, properties)),
+                    Err(error) => errors.push(error),
+                }
+            }
         }
-        let list = selected.iter().map(|(index, _)| Gpu { provider, index: *index }).collect();
-        Ok(Gpus { list, description, is_optional: false })
+        let sizes = usable.iter().map(|(_, properties)| properties.multiprocessors);
+        let Some(multiprocessors) = sizes.min() else {
+            return Err(failed(errors.into_iter().next().unwrap_or(missing.into())));
+        };
+        for error in errors {
+            log::warn!(target: FOR_USER, "one GPU is not used: {error}");
+        }
+        let names = Vec::from_iter(usable.iter().map(|(_, properties)| properties.name.as_str()));
+        Ok(Gpus {
+            list: usable.iter().map(|(gpu, _)| *gpu).collect(),
+            description: describe(provider, &names),
+            is_optional: false,
+            multiprocessors,
+            driver_version,
+            _probe: probe,
+        })
+    }
+
+    /// Returns the least free memory of any of the GPUs, if their driver tells it.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        if self.list[0].provider != Provider::Cuda {
+            return None;
+        }
+        match Question::FreeBytes(self.list.iter().map(|gpu| gpu.index).collect()).ask() {
+            Ok((bytes, _)) => Some(bytes),
+            // The GPU has no room even for the probe.
+            Err(BackendError::BatchOutOfMemory) => Some(0),
+            Err(_) => None,
+        }
     }
 }
 
-/// Has a sandboxed process run a test model on `gpu`, and returns the names of all GPUs that the
-/// process sees.
-fn list_names(gpu: Gpu) -> Result<Vec<String>, BackendError> {
-    let json = serde_json::to_string(&gpu).expect("plain values serialize to JSON");
-    let libraries = gpu.provider.libraries()?;
-    let arguments = [GPU_PROBE_WORKLOAD, &json];
-    let sandbox = Sandbox::start(OWN_PROGRAM.as_ref(), &arguments, 0, libraries.as_deref())?;
-    let names: Option<Vec<String>> =
-        dlc_types::decode(&sandbox.request::<BackendError>(&[])??).ok();
-    match names {
-        Some(names) if usize::from(gpu.index) < names.len() => Ok(names),
-        _ => Err(SandboxError::MalformedMessage.into()),
+/// Fails unless the installed libraries support `gpu`. A GPU of an unknown kind must run a test
+/// model, because the user may have installed other libraries for it.
+fn check(gpu: Gpu, properties: &GpuProperties) -> Result<(), BackendError> {
+    let run_test_model = || Question::Works(gpu).ask::<()>().map(drop);
+    match properties.capability {
+        None => run_test_model(),
+        Some(capability) if cuda::KNOWN_CAPABILITIES.contains(&capability) => Ok(()),
+        Some(capability) => run_test_model().map_err(|_| {
+            let name = properties.name.clone();
+            GpuError::NoKernels { index: gpu.index, name, capability }.into()
+        }),
     }
+}
+
+fn describe(provider: Provider, names: &[&str]) -> String {
+    let mut description = provider.to_string();
+    for equal in names.chunk_by(|first, second| first == second) {
+        description += &match equal {
+            [""] => String::new(),
+            [name] => format!(", {name}"),
+            _ => format!(", {} x {}", equal.len(), equal[0]),
+        };
+    }
+    description
 }

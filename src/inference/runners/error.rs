@@ -4,7 +4,7 @@ use dlc_model::backend::{BackendError, Runtime};
 
 /// The phrases by which ONNX Runtime, CUDA's libraries and WebGPU report a failed allocation. ONNX
 /// Runtime has no status code for that.
-const OUT_OF_MEMORY: [&str; 8] = [
+const OUT_OF_MEMORY: [&str; 9] = [
     "Failed to allocate",
     "bad_alloc",
     // The text of `ENOMEM`, as when a thread's stack cannot be allocated.
@@ -12,6 +12,7 @@ const OUT_OF_MEMORY: [&str; 8] = [
     "is smaller than requested bytes",
     "out of memory",
     "ALLOC_FAILED",
+    "ALLOCATION_FAILED",
     "OUT_OF_DEVICE_MEMORY",
     "exceeds the max buffer size",
 ];

@@ -1,8 +1,9 @@
 //! Remembers what the test passes of a model have found, so that a later start can skip them.
 //!
 //! A *finding* is a small JSON file in the user's cache. It belongs to a [`Subject`]: the weights,
-//! the settings of the test, the release and the kind of processor. The test passes use only
-//! generated images, so no finding depends on a user's images.
+//! the settings of the test, the release, the kind of processor, and for a candidate the GPUs and
+//! their driver. The test passes use only generated images, so no finding depends on a user's
+//! images.
 //!
 //! A finding that is missing or unreadable is found again, so all errors are ignored here.
 
@@ -33,7 +34,7 @@ pub struct Measurements {
     pub(crate) image_time: Duration,
 }
 
-/// How a graph treats a batch of images, as found by running it on noise.
+/// How a graph treats a batch of images, as found by running it on a test image.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Batching {
     /// Whether the model may compute different images in one batch.

@@ -7,12 +7,13 @@
 //! | WebGPU | a Vulkan driver, and `webgpu/` of the GPU libraries | the one that Vulkan prefers |
 
 pub(crate) mod cuda;
+pub(crate) mod upload;
 pub(crate) mod webgpu;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use dlc_model::backend::BackendError;
+use dlc_model::backend::{BackendError, GraphForm};
 use dlc_os::cache::{self, CacheError};
 use libloading::Library;
 use ort::environment::Environment;
@@ -39,6 +40,23 @@ pub struct Gpu {
     pub provider: Provider,
     /// The GPU's index among the provider's visible GPUs.
     pub index: u8,
+}
+
+/// The GPUs that a provider sees.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Inventory {
+    /// The newest CUDA that the driver supports, such as 13,000 for 13.0. `None` for WebGPU.
+    pub(crate) driver_version: Option<u32>,
+    /// The GPUs, in the order of their indices.
+    pub(crate) gpus: Vec<GpuProperties>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct GpuProperties {
+    pub(crate) name: String,
+    /// The major and the minor compute capability. `None` for WebGPU.
+    pub(crate) capability: Option<(u8, u8)>,
+    pub(crate) multiprocessors: u32,
 }
 
 impl fmt::Display for Provider {
@@ -76,9 +94,10 @@ impl Gpu {
         self,
         environment: &Environment,
         builder: SessionBuilder,
+        graph: GraphForm,
     ) -> ort::Result<SessionBuilder> {
         match self.provider {
-            Provider::Cuda => cuda::attach(builder, self.index),
+            Provider::Cuda => cuda::attach(builder, self.index, graph),
             Provider::WebGpu => webgpu::attach(environment, builder),
         }
     }

@@ -2,7 +2,7 @@
 
 use dlc_image::InputImage;
 use dlc_model::backend::BackendError;
-use dlc_model::tensor::{NamedTensors, Tensor};
+use dlc_model::tensor::NamedTensors;
 use serde::{Deserialize, Serialize};
 
 use crate::runner::Runner;
@@ -28,7 +28,7 @@ impl CheckedOutputs {
         let mut outputs = CheckedOutputs { names: Vec::new(), finite: Vec::new() };
         for (name, tensor) in tensors {
             outputs.names.push(name.clone());
-            if is_finite(tensor) {
+            if tensor.is_finite() {
                 outputs.finite.push(name.clone());
             }
         }
@@ -46,13 +46,9 @@ impl HealthCheck {
     pub(crate) fn run(&self, runner: &Runner) -> Result<(), BackendError> {
         let names = Vec::from_iter(self.outputs.names.iter().map(String::as_str));
         let tensors = runner.request(&[self.image.borrowed()], &names)?.remove(0);
-        match self.outputs.finite.iter().find(|name| !is_finite(&tensors[*name])) {
+        match self.outputs.finite.iter().find(|name| !tensors[*name].is_finite()) {
             Some(name) => Err(BackendError::NoLongerFinite(name.clone())),
             None => Ok(()),
         }
     }
-}
-
-fn is_finite(tensor: &Tensor) -> bool {
-    tensor.clone().into_floats().iter().all(|value| value.is_finite())
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use dlc_model::backend::{BackendError, Runtime};
+use dlc_model::manifest::Architecture;
 use dlc_model::weights::WeightsFile;
 use dlc_os::fetch::{self, Component};
 use dlc_os::memory::available_memory;
@@ -64,17 +65,17 @@ impl Launcher {
         }
     }
 
-    /// Returns why `runtime` cannot use the GPUs of `provider`, or `None` if it can.
+    /// Returns why models of this `architecture` cannot use the GPUs of `provider`, or `None` if
+    /// they can.
     pub(crate) fn gpu_obstacle(
         &self,
-        runtime: Runtime,
+        architecture: Architecture,
         provider: Provider,
     ) -> Option<&'static str> {
-        match runtime {
-            Runtime::OnnxRuntime => None,
-            Runtime::OpenVino => Some("dlc has only the part of OpenVINO for CPUs"),
-            Runtime::Libtorch if provider == Provider::Cuda && self.has_torch_gpus() => None,
-            Runtime::Libtorch => Some("LeNet and ResNet-50 need a libtorch with CUDA"),
+        match architecture {
+            Architecture::Onnx | Architecture::Endpoint => None,
+            _ if provider == Provider::Cuda && self.has_torch_gpus() => None,
+            _ => Some("LeNet and ResNet-50 need a libtorch with CUDA"),
         }
     }
 

@@ -6,14 +6,13 @@
 //! | ONNX in bfloat16 | the same | OpenVINO, as a plugin of ONNX Runtime |
 //! | LeNet, ResNet-50 | `torch-runner` | libtorch, through `dlc_torch` |
 //!
-//! A model has one runner on the CPU, or one for each GPU: see the modules `device` and `gpu`.
+//! Each model has a runner on the CPU in float32, its *reference*. The module `planner` lists the
+//! faster *candidates*, each of which has one more runner on the CPU, or one for each GPU.
 //!
 //! The module [`findings`] spares a later start most of its test passes.
 //!
 //! The HEIF decoder runs in a sandbox too. Manifests are in `dlc_model`.
 
-mod agreement;
-mod bfloat16;
 mod device;
 mod error;
 pub mod findings;
@@ -24,10 +23,13 @@ mod loader;
 mod onnx;
 mod open_gpu;
 mod openvino;
+mod planner;
 mod raw_runner;
 pub mod runner;
 mod runner_pool;
-mod test_size;
+mod starter;
+mod test_image;
+mod timing;
 mod warm_up;
 mod workloads;
 

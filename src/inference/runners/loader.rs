@@ -1,50 +1,38 @@
-//! Starts the [runners](crate::runner) of a node, on the device that `--device` selects.
+//! Loads a model: its reference on the CPU, and the candidates of the [planner](crate::planner).
 //!
-//! The warm-up checks the model against its manifest.
+//! The first candidate starts beside the reference. A later one starts only if a job needs it.
 
-use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use dlc_model::backend::{
-    Backend, BackendError, BackendLoader, Bfloat16Backend, Bfloat16Obstacle, Device, WeightsError,
+    BackendError, BackendLoader, Backends, Candidate, Device, Execution, Obstacle, Processor,
+    StartedCandidate, WeightsError,
 };
-use dlc_model::manifest::{Architecture, Manifest};
+use dlc_model::manifest::Manifest;
 use dlc_model::weights::WeightsFile;
 use dlc_os::compute_threads;
-use dlc_os::memory::{available_memory, oom_kill_count};
+use dlc_os::memory::oom_kill_count;
+use dlc_os::processor::Bfloat16Support;
 use dlc_os::terminal::FOR_USER;
 use dlc_sandbox::SandboxError;
-use dlc_types::Digest;
-use dlc_types::model::precision::Arithmetic;
+use dlc_types::model::precision::Precision;
 
-use crate::agreement;
-use crate::bfloat16::Bfloat16Policy;
 use crate::device::{DeviceError, Gpus};
-use crate::gpu::Gpu;
 use crate::launcher::Launcher;
-use crate::runner::{Runner, RunnerOptions};
+use crate::planner::{self, Hardware, Proposal, Workload};
 use crate::runner_pool::RunnerPool;
+use crate::starter::{ModelFiles, Starter, has_memory_for, join};
 use crate::warm_up::warm_up;
 
-/// How many images a node wants to compute at once for each of its GPUs. Fewer images leave a GPU
-/// partly idle.
-const IMAGES_PER_GPU: usize = 32;
+const BFLOAT16_VARIABLE: &str = "DLC_BFLOAT16";
 /// How often loading a model is tried if its process is killed meanwhile, as by the OOM killer.
 const START_ATTEMPTS: usize = 3;
+/// The memory that a model is expected to need on a GPU, apart from its weights.
+const GPU_ACTIVATION_BYTES: u64 = 6 << 30;
 
-/// What two models must have in common to run in the same processes: the digest of the weights, and
-/// the options of the process.
-type RunnerKey = (Digest, String);
-
-/// Loads each model into runners. Models that differ only in their linear heads or labels share
-/// their runners in float32.
-pub struct ModelLoader {
-    launcher: Launcher,
-    gpus: Option<Gpus>,
-    bfloat16_policy: Bfloat16Policy,
-    pools: HashMap<RunnerKey, Weak<RunnerPool>>,
-}
+/// Loads each model into runners, on the device that `--device` selects.
+pub struct ModelLoader(Arc<Starter>);
 
 impl ModelLoader {
     /// Creates a loader. `programs` is the directory of `torch-runner`. The calling program must
@@ -54,102 +42,52 @@ impl ModelLoader {
     ///
     /// Fails if `device` names GPUs that cannot be used, or if `DLC_BFLOAT16` is invalid.
     pub fn new(device: Device, programs: &Path) -> Result<ModelLoader, DeviceError> {
-        Ok(ModelLoader {
+        let policy = std::env::var_os(BFLOAT16_VARIABLE).unwrap_or_default();
+        let forces_bfloat16 = match &*policy.to_string_lossy() {
+            "" => false,
+            "always" => true,
+            other => return Err(DeviceError::Bfloat16Policy(other.into())),
+        };
+        Ok(ModelLoader(Arc::new(Starter {
             launcher: Launcher::new(programs),
             gpus: Gpus::select(device)?,
-            bfloat16_policy: Bfloat16Policy::from_environment()?,
-            pools: HashMap::new(),
-        })
+            forces_bfloat16,
+            pools: Default::default(),
+        })))
     }
 
-    /// Returns the processes that run the model, after a warm-up. Reuses healthy processes with the
-    /// same weights and options.
-    fn warm_pool(
-        &mut self,
-        manifest: &mut Manifest,
-        weights: &WeightsFile,
-        digest: Digest,
-    ) -> Result<Arc<RunnerPool>, BackendError> {
-        let key = runner_key(manifest, digest);
-        self.pools.retain(|_, pool| pool.strong_count() > 0);
-        let pool = match self.pools.get(&key).and_then(Weak::upgrade) {
-            Some(pool) if pool.check_health().is_ok() => pool,
-            _ => Arc::new(self.start_pool(manifest, weights)?),
+    fn plan(&self, model: &ModelFiles, precision: Precision) -> Vec<Proposal> {
+        let Manifest { architecture, input, .. } = &model.manifest;
+        let gpus = self.0.gpus_for(&model.manifest);
+        if let Some(Err(reason)) = gpus {
+            warn_of_unused_gpu(&model.manifest, reason);
+        }
+        let hardware = Hardware {
+            gpu_multiprocessors: gpus.and_then(Result::ok).map(|gpus| gpus.multiprocessors),
+            bfloat16: Bfloat16Support::of_this_machine(),
+            forces_bfloat16: self.0.forces_bfloat16,
         };
-        self.pools.insert(key, Arc::downgrade(&pool));
-        pool.set_health_check(warm_up(pool.first(), manifest, digest)?);
-        Ok(pool)
+        let workload = Workload {
+            architecture: *architecture,
+            weights_bytes: model.weights.bytes(),
+            pixels: input.height as usize * input.width as usize,
+        };
+        planner::plan(hardware, workload, precision)
     }
 
-    /// Starts a model's processes. The model is always loaded on the CPU first, because each GPU
-    /// must reproduce the CPU's result for a test image.
-    fn start_pool(
+    /// Starts the reference, and completes `manifest` with what its warm-up finds.
+    fn start_reference(
         &self,
-        manifest: &Manifest,
-        weights: &WeightsFile,
-    ) -> Result<RunnerPool, BackendError> {
-        let on_cpu = self.launcher.start(&options(manifest, None), weights)?;
-        let Some(gpus) = &self.gpus else { return Ok(RunnerPool::on_cpu(on_cpu, None)) };
-        let runtime = options(manifest, None).runtime();
-        if let Some(reason) = self.launcher.gpu_obstacle(runtime, gpus.list[0].provider) {
-            warn_of_unused_gpu(manifest, reason);
-            return Ok(RunnerPool::on_cpu(on_cpu, Some(reason)));
-        }
-        let expected = agreement::compute(&on_cpu, manifest)?;
-        let launcher = &self.launcher;
-        let start = |gpu: Gpu| {
-            let runner = launcher.start(&options(manifest, Some(gpu)), weights)?;
-            agreement::check(&runner, manifest, &expected).map(|()| runner)
-        };
-        let runners: Result<Vec<Runner>, BackendError> = std::thread::scope(|scope| {
-            let threads = Vec::from_iter(gpus.list.iter().map(|gpu| scope.spawn(|| start(*gpu))));
-            threads.into_iter().map(|thread| thread.join().expect("it does not panic")).collect()
-        });
-        match runners {
-            Ok(runners) => Ok(RunnerPool::on_gpus(runners, &gpus.description)),
-            Err(error) if gpus.is_optional => {
-                warn_of_unused_gpu(manifest, &error.to_string());
-                Ok(RunnerPool::on_cpu(on_cpu, Some(&error.to_string())))
-            }
-            Err(error) => Err(BackendError::OnGpu(error.into())),
-        }
-    }
-}
-
-fn runner_key(manifest: &Manifest, weights: Digest) -> RunnerKey {
-    (weights, format!("{:?}", options(manifest, None)))
-}
-
-fn warn_of_unused_gpu(manifest: &Manifest, reason: &str) {
-    log::warn!(target: FOR_USER, "the GPU is not used for model `{}`: {reason}", manifest.name);
-}
-
-/// Returns the options for a process that runs the model on `gpu`, or on the CPU for `None`.
-fn options(manifest: &Manifest, gpu: Option<Gpu>) -> RunnerOptions {
-    let is_builtin_on_gpu = gpu.is_some() && manifest.architecture != Architecture::Onnx;
-    RunnerOptions {
-        arithmetic: if is_builtin_on_gpu { Arithmetic::Float16 } else { Arithmetic::Float32 },
-        architecture: manifest.architecture,
-        input: manifest.input.clone(),
-        normalization: manifest.normalization(),
-        threads: if gpu.is_some() { 1 } else { compute_threads::count() },
-        gpu,
-    }
-}
-
-impl BackendLoader for ModelLoader {
-    fn load(
-        &mut self,
+        model: &ModelFiles,
         manifest: &mut Manifest,
-        weights: &WeightsFile,
-    ) -> Result<Arc<dyn Backend>, BackendError> {
-        let digest = weights.digest().map_err(BackendError::unreadable)?;
-        if let Some(expected) = manifest.weights_digest().filter(|expected| *expected != digest) {
-            return Err(WeightsError::DigestMismatch { expected, actual: digest }.into());
-        }
+    ) -> Result<Arc<RunnerPool>, BackendError> {
         let earlier_oom_kills = oom_kill_count();
         for _ in 0..START_ATTEMPTS {
-            match self.warm_pool(manifest, weights, digest) {
+            let pool = self.0.pool(Execution::REFERENCE, model).and_then(|pool| {
+                pool.set_health_check(warm_up(pool.first(), manifest, model.digest)?);
+                Ok(pool)
+            });
+            match pool {
                 // A kill comes from outside and need not be the model's fault, so try again.
                 Err(BackendError::Sandbox(error)) if error.is_kill() => {
                     log::warn!(
@@ -164,7 +102,7 @@ impl BackendLoader for ModelLoader {
                 Err(BackendError::Sandbox(error)) if error.is_death() => {
                     return Err(BackendError::DiedInWarmUp(error));
                 }
-                result => return Ok(result?),
+                result => return result,
             }
         }
         if oom_kill_count() > earlier_oom_kills {
@@ -173,39 +111,106 @@ impl BackendLoader for ModelLoader {
         Err(BackendError::KilledInWarmUp)
     }
 
-    fn load_bfloat16(
+    /// Returns a candidate that starts when it is first needed.
+    fn candidate(
+        &self,
+        (execution, obstacle): Proposal,
+        model: &ModelFiles,
+        reference: &Arc<RunnerPool>,
+    ) -> Candidate {
+        let starter = self.0.clone();
+        let model = model.clone();
+        let reference = reference.clone();
+        Candidate::new(execution, move || match obstacle {
+            Some(obstacle) => Err(obstacle),
+            None => start_later(&starter, execution, &model, &reference),
+        })
+    }
+}
+
+fn start_later(
+    starter: &Starter,
+    execution: Execution,
+    model: &ModelFiles,
+    reference: &RunnerPool,
+) -> Result<StartedCandidate, Obstacle> {
+    // The node may have verified the file days ago.
+    let verified = model.weights.verify_again();
+    verified.map_err(|error| Obstacle::LoadFailed(execution.arithmetic, error))?;
+    starter.test(starter.launch(execution, model)?, model, reference)
+}
+
+/// Starts the first candidate that works. Fails if none on the GPUs does, and `--device` has named
+/// them, as `needs_gpu` says.
+fn start_best(
+    backends: &Backends,
+    manifest: &Manifest,
+    needs_gpu: bool,
+) -> Result<(), BackendError> {
+    let mut gpu_error = None;
+    for candidate in &backends.candidates {
+        match (candidate.start(), candidate.execution.processor) {
+            (Ok(_), _) => return Ok(()),
+            (Err(Obstacle::LoadFailed(_, error)), Processor::Gpu) => gpu_error = Some(error),
+            (Err(_), _) => {}
+        }
+    }
+    match gpu_error {
+        Some(error) if needs_gpu => return Err(BackendError::OnGpu(error.clone().into())),
+        Some(error) => warn_of_unused_gpu(manifest, &error.to_string()),
+        None => {}
+    }
+    Ok(())
+}
+
+fn warn_of_unused_gpu(manifest: &Manifest, reason: &str) {
+    log::warn!(target: FOR_USER, "the GPU is not used for model `{}`: {reason}", manifest.name);
+}
+
+impl BackendLoader for ModelLoader {
+    fn load(
         &mut self,
-        manifest: &Manifest,
+        manifest: &mut Manifest,
         weights: &WeightsFile,
-    ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
+        precision: Precision,
+    ) -> Result<Backends, BackendError> {
         let digest = weights.digest().map_err(BackendError::unreadable)?;
-        let float32 = self.pools.get(&runner_key(manifest, digest));
-        let float32 = float32.and_then(Weak::upgrade).expect("the caller holds the loaded model");
-        if float32.placement().is_on_gpu {
-            return Err(Bfloat16Obstacle::OnGpu);
+        if let Some(expected) = manifest.weights_digest().filter(|expected| *expected != digest) {
+            return Err(WeightsError::DigestMismatch { expected, actual: digest }.into());
         }
-        let options = RunnerOptions { arithmetic: Arithmetic::Bfloat16, ..options(manifest, None) };
-        self.bfloat16_policy.check_processor(options.runtime())?;
-        // This runner is optional, so it must not take memory that the job needs.
-        if !self.has_room_for(weights.bytes()) {
-            return Err(BackendError::ModelOutOfMemory.into());
+        let model = ModelFiles { manifest: manifest.clone(), weights: weights.clone(), digest };
+        let mut proposals = self.plan(&model, precision).into_iter().peekable();
+        // A second runner on the CPU would distort what the reference measures about itself.
+        let first = proposals.next_if(|(execution, _)| execution.processor == Processor::Gpu);
+        let first = first.map(|(execution, _)| execution);
+        let (reference, launched) = std::thread::scope(|scope| {
+            let (starter, model) = (&self.0, &model);
+            let launch = |execution| scope.spawn(move || starter.launch(execution, model));
+            let launching = first.map(launch);
+            (self.start_reference(model, manifest), launching.map(join))
+        });
+        let reference = reference?;
+        let mut candidates = Vec::new();
+        if let Some((execution, launched)) = first.zip(launched) {
+            let started = launched.and_then(|launched| self.0.test(launched, &model, &reference));
+            candidates.push(Candidate::new(execution, || started));
         }
-        let pool = RunnerPool::on_cpu(self.launcher.start(&options, weights)?, None);
-        // Only the warm-up in float32 may complete the manifest.
-        pool.set_health_check(warm_up(pool.first(), &mut manifest.clone(), digest)?);
-        let speedup = self.bfloat16_policy.check_speed(float32.first(), pool.first(), manifest)?;
-        Ok(Bfloat16Backend { backend: Arc::new(pool), speedup })
+        candidates.extend(proposals.map(|proposal| self.candidate(proposal, &model, &reference)));
+        let needs_gpu = matches!(self.0.gpus_for(manifest), Some(Ok(gpus)) if !gpus.is_optional);
+        let backends = Backends { reference, candidates };
+        start_best(&backends, manifest, needs_gpu)?;
+        Ok(backends)
     }
 
-    /// Estimates that a model needs three times its file size while its graph is optimized, plus
-    /// 256 MiB for the process and its images. Returns `true` if the available memory is unknown.
     fn has_room_for(&self, weights_bytes: u64) -> bool {
-        let required = (256 << 20) + 3 * weights_bytes;
-        available_memory().is_none_or(|free| free >= required)
+        // Asking a GPU takes a second, and is useless if no model could make room on it.
+        let gpus = self.0.gpus.as_ref().filter(|_| self.0.uses_gpus());
+        let free_on_gpus = gpus.and_then(Gpus::free_bytes);
+        has_memory_for(weights_bytes)
+            && free_on_gpus.is_none_or(|free| free >= weights_bytes + GPU_ACTIVATION_BYTES)
     }
 
     fn parallelism(&self) -> u16 {
-        let images = self.gpus.as_ref().map(|gpus| IMAGES_PER_GPU * gpus.list.len());
-        images.unwrap_or_else(compute_threads::count).try_into().unwrap_or(u16::MAX)
+        compute_threads::count().try_into().unwrap_or(u16::MAX)
     }
 }

@@ -61,10 +61,9 @@ impl RawRunner {
         input: Tensor,
         outputs: &[&str],
     ) -> Result<NamedTensors, BackendError> {
-        // The encoding has no names, so any name will do for the input.
-        let request = tensors::encode(&[NamedTensors::from([(String::new(), input)])], &[""]);
-        let runs = tensors::decode(&self.run(&request)?, 1, outputs);
-        Ok(runs.and_then(|mut runs| runs.pop()).ok_or(SandboxError::MalformedMessage)?)
+        let tensors = tensors::decode(&self.run(&tensors::encode(&[input]))?, outputs.len());
+        let names = outputs.iter().map(|name| name.to_string());
+        Ok(names.zip(tensors.ok_or(SandboxError::MalformedMessage)?).collect())
     }
 }
 

@@ -5,6 +5,7 @@
 //! layouts and the names of the outputs. The tensors return over the socket, so that the runner
 //! cannot change them while the node reads them.
 
+mod outputs;
 mod server;
 pub(crate) mod tensors;
 
@@ -14,15 +15,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_image::{InputImage, Layout, Normalization};
-use dlc_model::backend::{BackendError, Runtime};
+use dlc_model::backend::{BackendError, Execution, Runtime};
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor::NamedTensors;
 use dlc_model::weights::WeightsFile;
 use dlc_sandbox::{RESPONSE_BYTES_MAX, Sandbox, SandboxError};
 use dlc_types::Digest;
-use dlc_types::model::precision::Arithmetic;
 use serde::{Deserialize, Serialize};
 
+pub use self::outputs::OutputBatch;
 pub use self::server::{Images, Load, Model, serve_model};
 use crate::findings::{self, Measurements};
 use crate::gpu::Gpu;
@@ -38,7 +39,7 @@ pub const GPU_COUNT_WORKLOAD: &str = "gpu-count";
 /// part of the shared memory takes physical memory.
 const ROUND_BYTES_MAX: usize = 128 << 20;
 /// The maximum number of images in one request to a model's process.
-pub(crate) const ROUND_IMAGES_MAX: usize = 1_024;
+const ROUND_IMAGES_MAX: usize = 1_024;
 
 /// The settings of a runner.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,13 +54,16 @@ pub struct RunnerOptions {
     pub threads: usize,
     /// The GPU to run on, or `None` for the CPU.
     pub gpu: Option<Gpu>,
-    /// The type of the numbers to compute with.
-    pub arithmetic: Arithmetic,
+    /// How the model runs.
+    pub execution: Execution,
+    /// Whether the model can use a GPU. Its runner on the CPU then computes only a few images, and
+    /// should start quickly.
+    pub is_beside_gpu: bool,
 }
 
 impl RunnerOptions {
     pub(crate) fn runtime(&self) -> Runtime {
-        Runtime::of(self.architecture, self.arithmetic)
+        Runtime::of(self.architecture, self.execution.arithmetic)
     }
 }
 
@@ -102,15 +106,15 @@ struct Round {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum Response {
     Tensors,
-    /// The CPU time that all its threads have spent on the round.
-    CpuTime,
+    /// The result of [`Model::time`].
+    Time,
 }
 
 /// The handle to a runner. Two requests can be under way at once.
 pub(crate) struct Runner {
     sandbox: Sandbox,
     pub(crate) readiness: Readiness,
-    pub(crate) arithmetic: Arithmetic,
+    pub(crate) execution: Execution,
     /// Whether the runner has started with the measurements of an earlier runner, and so ran no
     /// pass.
     pub(crate) was_measured_before: bool,
@@ -147,7 +151,7 @@ impl Runner {
         }
         let fitting = ROUND_BYTES_MAX / InputImage::decoded_bytes_max(&options.input);
         readiness.round_images = readiness.round_images.clamp(1, fitting.min(ROUND_IMAGES_MAX));
-        Ok(Runner { sandbox, readiness, arithmetic: options.arithmetic, was_measured_before })
+        Ok(Runner { sandbox, readiness, execution: options.execution, was_measured_before })
     }
 
     /// Runs the model, and returns the tensors named in `outputs` for each image. An error may
@@ -165,19 +169,20 @@ impl Runner {
             if received_bytes > RESPONSE_BYTES_MAX {
                 return Err(BackendError::BatchOutOfMemory);
             }
-            let decoded = tensors::decode(&response, batch.len(), outputs);
+            let decoded = outputs::decode(&response, batch.len(), outputs);
             tensors.extend(decoded.ok_or(SandboxError::MalformedMessage)?);
         }
         Ok(tensors)
     }
 
-    /// Runs the model on `images`, which must fit into one round, and returns its CPU time.
+    /// Runs the model on `images`, which must fit into one round, and returns its
+    /// [time](Model::time).
     pub(crate) fn time(
         &self,
         images: &[InputImage],
         outputs: &[&str],
     ) -> Result<Duration, BackendError> {
-        let response = self.send_round(images, outputs, Response::CpuTime)?;
+        let response = self.send_round(images, outputs, Response::Time)?;
         Ok(dlc_types::decode(&response).map_err(|_| SandboxError::MalformedMessage)?)
     }
 

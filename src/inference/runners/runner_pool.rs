@@ -1,12 +1,11 @@
-//! The [runners](crate::runner) of one model: one on the CPU, or one for each GPU.
+//! The [runners](crate::runner) of one execution: one on the CPU, or one for each GPU.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dlc_image::InputImage;
 use dlc_model::backend::{Backend, BackendError, Placement};
 use dlc_model::tensor::NamedTensors;
-use dlc_types::model::precision::Arithmetic;
 use parking_lot::Mutex;
 
 use crate::health_check::HealthCheck;
@@ -21,7 +20,7 @@ pub(crate) struct RunnerPool {
     /// batches that it has been given.
     loads: Mutex<Vec<(usize, u64)>>,
     /// The test image, from the first warm-up on these runners.
-    health_check: OnceLock<HealthCheck>,
+    health_check: OnceLock<Arc<HealthCheck>>,
 }
 
 impl RunnerPool {
@@ -60,7 +59,20 @@ impl RunnerPool {
 
     /// Sets the test image, unless another model with the same weights has set it.
     pub(crate) fn set_health_check(&self, check: HealthCheck) {
-        self.health_check.get_or_init(|| check);
+        self.health_check.get_or_init(|| check.into());
+    }
+
+    /// Runs the test image of the model's `reference` on each runner, and keeps it for later
+    /// checks.
+    pub(crate) fn adopt_health_check(&self, reference: &RunnerPool) -> Result<(), BackendError> {
+        let check = reference.health_check.get().expect("the reference has been warmed up");
+        self.health_check.get_or_init(|| check.clone());
+        self.check_health()
+    }
+
+    /// Returns whether the pool has a test image.
+    pub(crate) fn is_tested(&self) -> bool {
+        self.health_check.get().is_some()
     }
 
     /// Assigns a batch to the least loaded of the model's processes, and returns its index.
@@ -96,10 +108,6 @@ impl Backend for RunnerPool {
 
     fn placement(&self) -> &Placement {
         &self.placement
-    }
-
-    fn arithmetic(&self) -> Arithmetic {
-        self.first().arithmetic
     }
 
     fn busy_time(&self) -> Duration {

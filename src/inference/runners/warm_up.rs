@@ -11,11 +11,11 @@ use dlc_types::outcome::Outcome;
 use dlc_types::{Digest, Rng};
 use serde::{Deserialize, Serialize};
 
-use crate::agreement::test_image;
 use crate::findings::Subject;
 use crate::health_check::{CheckedOutputs, HealthCheck};
 use crate::runner::Runner;
-use crate::test_size::test_size;
+use crate::test_image::test_image;
+use crate::test_image::test_size;
 
 /// What the warm-up of a model has found.
 #[derive(Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub(crate) fn warm_up(
     weights: Digest,
 ) -> Result<HealthCheck, BackendError> {
     let blank = image(&manifest.input, || 0.0);
-    let settings = format!("{:?} {}", runner.arithmetic, Digest::of(&manifest.to_bytes()));
+    let settings = Digest::of(&manifest.to_bytes()).to_string();
     let subject = Subject::new("warm-up", weights, &settings);
     let Some(Finding { activations, outputs }) = subject.recall() else {
         let finding = find(runner, manifest, &blank)?;
@@ -48,8 +48,7 @@ pub(crate) fn warm_up(
         output.activation = activation;
     }
     let health_check = HealthCheck::new(blank, outputs);
-    // Other runners than those of ONNX Runtime on the CPU prepare their kernels in their first
-    // pass, or have a device that may have failed since.
+    // libtorch prepares its kernels in its first pass.
     if !runner.was_measured_before {
         health_check.run(runner)?;
     }

@@ -8,7 +8,7 @@
 //! | `model` | where its weights are | a batch of images | derived from the warm-up |
 //! | `raw-model` | where its weights are | its input tensors | the limits of a warm-up |
 //! | `exporter` | | | none |
-//! | `gpu-probe` | a request for the names of the GPUs | | none |
+//! | `gpu-probe` | a request for its answer | | none |
 //! | `cuda-init` | | | none |
 //! | `tokenizer` | a tokenizer's files, and texts | | fixed |
 //! | `heif` | a HEIC or AVIF file to transcode | the same | fixed |
@@ -53,7 +53,7 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, MODEL_WORKLOAD, options] => serve_onnx(options),
         [SANDBOX_FLAG, raw_runner::WORKLOAD] => raw_runner::serve(),
         [SANDBOX_FLAG, EXPORTER_WORKLOAD, ..] => exec_exporter(),
-        [SANDBOX_FLAG, open_gpu::GPU_PROBE_WORKLOAD, gpu] => open_gpu::serve_gpu_probe(gpu),
+        [SANDBOX_FLAG, open_gpu::GPU_PROBE_WORKLOAD, json] => open_gpu::serve_gpu_probe(json),
         [SANDBOX_FLAG, gpu::cuda::INIT_WORKLOAD] => {
             gpu::cuda::list().map(drop).map_err(io::Error::other)
         }
@@ -69,10 +69,11 @@ fn serve_onnx(options: &str) -> io::Result<()> {
     if let Some(gpu) = options.gpu {
         // This process must preempt the threads that decode images, or the GPU would idle.
         Priority::Feeder.apply();
-        let (server, opened) = open_gpu::enter(gpu)?;
+        let (server, inventory) = open_gpu::enter(gpu.provider)?;
+        let opened = inventory.and_then(|_| open_gpu::open(gpu));
         return serve_model(server, &options, |load| {
             opened.as_ref().map_err(BackendError::clone)?;
-            GpuModel::load(&load.map()?, &options)
+            GpuModel::load(&load.map()?, &options, gpu)
         });
     }
     onnx::preload();

@@ -5,8 +5,8 @@ use std::ffi::c_void;
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::{Architecture, InputSpec};
 use dlc_model::tensor;
-use dlc_model::tensor::{EMBEDDING, NamedTensors, PROBABILITIES};
-use dlc_runners::runner::{Images, Model, Readiness};
+use dlc_model::tensor::{EMBEDDING, PROBABILITIES};
+use dlc_runners::runner::{Images, Model, OutputBatch, Readiness};
 use dlc_types::model::precision::Arithmetic;
 use rayon::prelude::*;
 use tch::{Cuda, Device, Kind, TchError, Tensor};
@@ -83,12 +83,12 @@ impl TorchModel {
         &self,
         images: Images,
         outputs: &[&str],
-    ) -> Result<Vec<NamedTensors>, TchError> {
+    ) -> Result<Vec<OutputBatch>, TchError> {
         let count = images.list.len();
         let threads = self.module.useful_threads(count).min(rayon::current_num_threads());
         let (_, device) = self.target;
         if count < threads || device.is_cuda() {
-            return self.compute(&images.values(0..count), threads, outputs);
+            return Ok(vec![self.compute(&images.values(0..count), threads, outputs)?]);
         }
         // Give each thread the same number of near-equal chunks, so that all finish together.
         let chunks = count.div_ceil(self.module.batch_size_max()).next_multiple_of(threads);
@@ -97,7 +97,7 @@ impl TorchModel {
         let chunks = (0..chunks).into_par_iter().with_max_len(1);
         let chunks = chunks
             .map(|chunk| self.compute(&images.values(start(chunk)..start(chunk + 1)), 1, outputs));
-        Ok(chunks.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
+        chunks.collect()
     }
 
     /// Runs a batch on the calling thread, with up to `threads` intra-op threads.
@@ -106,14 +106,15 @@ impl TorchModel {
         pixels: &[f32],
         threads: usize,
         outputs: &[&str],
-    ) -> Result<Vec<NamedTensors>, TchError> {
+    ) -> Result<OutputBatch, TchError> {
         set_intra_op_threads(threads);
         let InputSpec { channels, height, width, .. } = self.input;
         let shape = [-1, channels.into(), height.into(), width.into()];
         let batch = Tensor::f_from_slice(pixels)?.f_view(shape)?;
         let batch = batch.f_to_dtype_layout(self.target, false, false)?;
         let embeddings = self.module.embed(&batch)?;
-        let mut images = vec![NamedTensors::new(); pixels.len() / self.input.len()];
+        let count = pixels.len() / self.input.len();
+        let mut tensors = Vec::new();
         for name in outputs {
             let output = match *name {
                 PROBABILITIES => {
@@ -121,17 +122,15 @@ impl TorchModel {
                 }
                 _ => embeddings.f_to_kind(Kind::Float)?,
             };
-            let rows = Vec::<Vec<f32>>::try_from(output.f_to_device(Device::Cpu)?)?;
-            for (image, row) in images.iter_mut().zip(rows) {
-                image.insert(name.to_string(), tensor::Tensor::vector(row));
-            }
+            let values = Vec::<f32>::try_from(output.f_to_device(Device::Cpu)?.f_flatten(0, -1)?)?;
+            tensors.push(tensor::Tensor::new(vec![count, values.len() / count], values));
         }
-        Ok(images)
+        Ok(OutputBatch::new(tensors, count, count).expect("each tensor has a row per image"))
     }
 }
 
 impl Model for TorchModel {
-    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<OutputBatch>, BackendError> {
         if let Some(name) = outputs.iter().find(|name| !OUTPUTS.contains(name)) {
             let known = OUTPUTS.map(String::from).into();
             return Err(BackendError::UnknownOutput { name: name.to_string(), known });

@@ -24,7 +24,7 @@ pub enum Precision {
     /// The model runs as it is.
     #[default]
     Full,
-    /// A node may use bfloat16 if that is faster, and if the rows agree.
+    /// A node may use 16 bits if that is faster, and if the rows agree.
     Half,
 }
 
@@ -49,7 +49,7 @@ pub enum Arithmetic {
     Float32,
     /// The range of float32, with 8 significant bits.
     Bfloat16,
-    /// IEEE half precision. Only the built-in models use it, and only on a GPU.
+    /// IEEE half precision, with 11 significant bits and values up to 65,504. Only GPUs use it.
     Float16,
 }
 
@@ -66,9 +66,9 @@ impl fmt::Display for Arithmetic {
 /// The arithmetic that one node has chosen for one job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArithmeticChoice {
-    /// The arithmetic of the node's next rows. It is bfloat16 if any model of the job uses that.
+    /// The arithmetic of the node's next rows. It has 16 bits if any model of the job uses them.
     pub arithmetic: Arithmetic,
-    /// With [`Precision::Half`], one line for each model about which the node has decided.
+    /// One line for each model that uses 16 bits, or that cannot use its best execution.
     pub reasons: Vec<String>,
     /// Whether [`Precision::Half`] would probably make the job faster on this node.
     pub could_gain_from_half: bool,

@@ -50,21 +50,25 @@ impl PrecisionNotices {
         if self.suggestion == Suggestion::HalfPrecision && would_gain_from_half(job) {
             // The table has recorded its precision by now.
             let place = if job.info.parts.is_some() { " and a new --out" } else { "" };
+            let hardware = if job.stages.total.is_on_gpu {
+                "the model runs on a GPU"
+            } else {
+                "the processor has AMX"
+            };
             return Some(format!(
-                "the processor has AMX: with `--precision half`{place}, this job may run several \
-                 times as fast"
+                "{hardware}: with `--precision half`{place}, this job may run several times as fast"
             ));
         }
         let has_results =
             job.info.status == JobStatus::Completed && job.stats.count > job.stats.errors;
         if job.info.precision == Precision::Half && has_results && job.choices.iter().count() == 0 {
-            return Some("using float32, because too few images could test bfloat16".into());
+            return Some("using float32, because too few images could test 16 bits".into());
         }
         None
     }
 }
 
-/// Returns whether `job` is a long job on a new table, whose model leaves AMX idle.
+/// Returns whether `job` is a long job on a new table, whose model leaves units for 16 bits idle.
 fn would_gain_from_half(JobSummary { info, stats, stages, choices, .. }: &JobSummary) -> bool {
     let has_earlier_rows = info.parts.as_ref().is_some_and(|(_, progress)| progress.unchanged > 0);
     let is_limited_by_model = stages.total.bottleneck() == Some(Stage::Inference)

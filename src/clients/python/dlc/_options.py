@@ -34,7 +34,7 @@ class RowOptions(TypedDict, total=False):
     normalize: bool
     # Never decode a large JPEG at a reduced scale.
     full_decode: bool
-    # "half" allows bfloat16 where it is faster, and where a sample of the rows agrees.
+    # "half" allows 16 bits where they are faster, and where a sample of the rows agrees.
     precision: Literal["full", "half"]
     # Keep only the boxes of these classes.
     classes: str | Sequence[str]

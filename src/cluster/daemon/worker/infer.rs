@@ -16,7 +16,7 @@ use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_node::io::NodeEvent;
 use dlc_os::priority::Priority;
 use dlc_os::small_lru::SmallLru;
-use dlc_predictor::{Feed, Pass, PassResult, PrecisionChecks, Quarantine, RowSize};
+use dlc_predictor::{CandidateChecks, Feed, Pass, PassResult, Quarantine, RowSize};
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
 use dlc_types::{JobId, Time, is_shorter};
@@ -39,7 +39,7 @@ const JOBS_MAX: usize = 1_024;
 #[derive(Default)]
 struct JobFindings {
     quarantine: Mutex<Quarantine>,
-    checks: Arc<PrecisionChecks>,
+    checks: Arc<CandidateChecks>,
     /// The arithmetic after the previous task, whose reasons are in the log already.
     choice: ArithmeticChoice,
 }

@@ -11,7 +11,7 @@ use crossbeam_channel::{Receiver, Sender};
 use dlc_endpoint::{Caller, Endpoints};
 use dlc_image::InputSpec;
 use dlc_messages::model::ModelFiles;
-use dlc_messages::scheduler::DeviceName;
+use dlc_messages::scheduler::ModelPlacement;
 use dlc_model::backend::{BackendError, BackendLoader, WeightsError};
 use dlc_model::manifest::{Architecture, Manifest};
 use dlc_model::weights::{WeightsCache, WeightsFile};
@@ -54,11 +54,14 @@ impl ReadyModel {
         }
     }
 
-    fn device(&self) -> DeviceName {
-        match self {
-            ReadyModel::Local(model) => model.backend.placement().description.as_str().into(),
-            ReadyModel::Endpoint { caller, .. } => caller.device().into(),
-        }
+    fn placement(&self) -> ModelPlacement {
+        let placement = match self {
+            ReadyModel::Local(model) => model.placement(),
+            ReadyModel::Endpoint { caller, .. } => return ModelPlacement::on(&caller.device()),
+        };
+        let images = (placement.runners * placement.batch_size).try_into().unwrap_or(u16::MAX);
+        let parallelism = placement.is_on_gpu.then_some(images);
+        ModelPlacement { parallelism, ..ModelPlacement::on(&placement.description) }
     }
 }
 
@@ -160,9 +163,9 @@ impl LoadThread {
             let _ = self.results.send(NodeEvent::ModelsEvicted(unloaded));
         }
         let result = self.read_and_load(files).map(|loaded| {
-            let device = loaded.device();
+            let placement = loaded.placement();
             self.models.insert(model.clone(), self.clock.now(), loaded);
-            device
+            placement
         });
         NodeEvent::ModelLoaded { model, result }
     }
@@ -215,7 +218,7 @@ mod tests {
     use dlc_types::Digest;
 
     use super::*;
-    use crate::tests::{BrightnessBackend, manifest};
+    use crate::tests::loaded_model;
 
     #[test]
     fn least_recently_used_model_is_evicted_first() {
@@ -224,8 +227,7 @@ mod tests {
             ModelKey::new(name.parse().expect("a model name"), Digest::of(name.as_bytes()))
         };
         for (time, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
-            let loaded = LoadedModel::new(Arc::new(BrightnessBackend(4)), manifest());
-            models.insert(key(name), Time(time as u64), loaded);
+            models.insert(key(name), Time(time as u64), loaded_model());
         }
         assert!(models.get(&key("a"), Time(9)).is_some());
         let count = |limit| {

@@ -126,10 +126,10 @@ impl Scheduler {
     pub fn devices(&self) -> Vec<ModelDevice> {
         let mut devices = Vec::new();
         for (node, status) in self.nodes.statuses() {
-            devices.extend(status.models.iter().map(|(model, device)| ModelDevice {
+            devices.extend(status.models.iter().map(|(model, placement)| ModelDevice {
                 node: node.clone(),
                 model: model.name.clone(),
-                device: device.clone(),
+                device: placement.device.clone(),
             }));
         }
         // A node may have loaded a model at both precisions.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use dlc_messages::scheduler::ModelPlacement;
 use dlc_messages::scheduler::SchedulerMessage;
 use dlc_messages::scheduler::held::{PartFailure, PartOrder, PartTarget};
 use dlc_messages::scheduler::listing::ListRequest;
@@ -213,7 +214,7 @@ impl Machine {
     }
 
     pub(super) fn load_model(&mut self, now: Time, name: &str) {
-        self.worker.models.handle_loaded(now, model(name).key(), Ok("the CPU".into()));
+        self.worker.models.handle_loaded(now, model(name).key(), Ok(ModelPlacement::on("the CPU")));
         self.worker.report_now();
     }
 

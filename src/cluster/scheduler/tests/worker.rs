@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dlc_messages::client::{Refusal, Reply};
 use dlc_messages::model::ModelFiles;
+use dlc_messages::scheduler::ModelPlacement;
 use dlc_messages::scheduler::held::{HoldOrder, PartFailure, PartOrder, PartTarget, RowHead};
 use dlc_messages::scheduler::leases::{Input, InputRef, LeaseUpdate, LeaseVersion};
 use dlc_messages::scheduler::task::TaskResult;
@@ -63,7 +64,7 @@ fn assignment(term: u64, token: u64) -> Assignment {
 /// Returns a worker that has loaded the model `lenet`.
 fn ready_worker() -> Worker {
     let mut worker = Worker::new(1, Vec::new());
-    worker.models.handle_loaded(Time(0), model("lenet").key(), Ok("the CPU".into()));
+    worker.models.handle_loaded(Time(0), model("lenet").key(), Ok(ModelPlacement::on("the CPU")));
     worker
 }
 
@@ -117,7 +118,7 @@ fn a_worker_takes_one_task_from_the_newest_leader_and_reports_its_result_once() 
     };
     assert!(!accepts(&mut worker, 5, 0), "the model is not loaded");
     let key = model("lenet").key();
-    let result = Ok("the CPU".into());
+    let result = Ok(ModelPlacement::on("the CPU"));
     worker.models.handle_loaded(now, key, result);
     assert!(!accepts(&mut worker, 5, 3), "wrong token");
     assert!(!accepts(&mut worker, 4, 0), "deposed");

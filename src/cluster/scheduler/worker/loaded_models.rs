@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use dlc_messages::client::{Refusal, Reply};
 use dlc_messages::model::{Model, ModelFiles};
-use dlc_messages::scheduler::DeviceName;
+use dlc_messages::scheduler::ModelPlacement;
 use dlc_messages::scheduler::task::TaskResult;
 use dlc_types::Time;
 use dlc_types::failure::{Fault, LoadFailure, RestartBackoff};
@@ -59,7 +59,7 @@ struct Restarts {
 /// The load state of each model on one node.
 #[derive(Clone, Debug, Default)]
 pub struct LoadedModels {
-    loaded: BTreeMap<ModelKey, DeviceName>,
+    loaded: BTreeMap<ModelKey, ModelPlacement>,
     failed: BTreeMap<ModelKey, Failure>,
     restarts: BTreeMap<ModelKey, Restarts>,
     /// The model being loaded, and when its load began. Only one loads at a time.
@@ -95,7 +95,7 @@ impl Restarts {
 
 impl LoadedModels {
     /// Returns the models that are ready for inference.
-    pub(crate) fn loaded(&self) -> &BTreeMap<ModelKey, DeviceName> {
+    pub(crate) fn loaded(&self) -> &BTreeMap<ModelKey, ModelPlacement> {
         &self.loaded
     }
 
@@ -274,7 +274,7 @@ impl LoadedModels {
         &mut self,
         now: Time,
         key: ModelKey,
-        result: Result<DeviceName, LoadFailure>,
+        result: Result<ModelPlacement, LoadFailure>,
     ) {
         self.loading.take_if(|(loading, _)| *loading == key);
         self.waits_revision = None;
@@ -283,8 +283,8 @@ impl LoadedModels {
         self.failed.retain(|_, failure| now < failure.retry_at + failure.backoff);
         let previous = self.failed.remove(&key);
         let cause = match result {
-            Ok(device) => {
-                self.loaded.insert(key, device);
+            Ok(placement) => {
+                self.loaded.insert(key, placement);
                 return;
             }
             Err(cause) => cause,
@@ -362,11 +362,11 @@ mod tests {
         let first = next(&mut models, now, &jobs);
         assert_eq!(first, Some(("b".into(), needed.clone())));
         assert_eq!(next(&mut models, now, &jobs), None, "one is being loaded");
-        models.handle_loaded(now, model("b").key(), Ok("the CPU".into()));
+        models.handle_loaded(now, model("b").key(), Ok(ModelPlacement::on("the CPU")));
         let second = next(&mut models, now, &jobs);
         assert_eq!(second, Some(("a".into(), needed)));
         models.handle_unloaded(&[model("b").key()]);
-        models.handle_loaded(now, model("a").key(), Ok("the CPU".into()));
+        models.handle_loaded(now, model("a").key(), Ok(ModelPlacement::on("the CPU")));
         let loaded: Vec<_> = models.loaded().keys().cloned().collect();
         assert_eq!(loaded, [model("a").key()]);
         for job in [0, 2].map(JobId) {
@@ -382,7 +382,7 @@ mod tests {
         let jobs = jobs(&["waiting"]);
         let [waiting, idle, used] = ["waiting", "idle", "used"].map(|name| model(name).key());
         for key in [&waiting, &idle, &used] {
-            models.handle_loaded(Time(0), key.clone(), Ok("the CPU".into()));
+            models.handle_loaded(Time(0), key.clone(), Ok(ModelPlacement::on("the CPU")));
         }
         let mut unloaded = Vec::new();
         for second in 0..200 {
@@ -406,11 +406,11 @@ mod tests {
             worker.models.handle_loaded(
                 now,
                 model(&format!("a{number}")).key(),
-                Ok("the CPU".into()),
+                Ok(ModelPlacement::on("the CPU")),
             );
             worker.models.handle_loaded(now, model(&format!("b{number}")).key(), failure.clone());
         }
-        worker.models.handle_loaded(now, model("good").key(), Ok("the CPU".into()));
+        worker.models.handle_loaded(now, model("good").key(), Ok(ModelPlacement::on("the CPU")));
         worker.models.handle_loaded(now, model("poor").key(), failure);
         worker.models.take_idle(now, &jobs(&["good", "poor"]));
         let status = crate::tests::poll_report(&mut worker, now).unwrap().1.status;
@@ -436,10 +436,10 @@ mod tests {
         assert_eq!(attempt(now, refused), (Reply::Pending, true));
         let reply =
             Reply::Refused(Refusal::TrialFailed(LoadFailure::Refused("it never answers".into())));
-        assert_eq!(attempt(now, Ok("the CPU".into())), (reply, false));
+        assert_eq!(attempt(now, Ok(ModelPlacement::on("the CPU"))), (reply, false));
         let later = now + RETRY_DELAY;
-        assert_eq!(attempt(later, Ok("the CPU".into())), (Reply::Pending, true));
-        assert_eq!(attempt(later, Ok("the CPU".into())), (Reply::Done, false));
+        assert_eq!(attempt(later, Ok(ModelPlacement::on("the CPU"))), (Reply::Pending, true));
+        assert_eq!(attempt(later, Ok(ModelPlacement::on("the CPU"))), (Reply::Done, false));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //!
 //! A level is one step of an 8-bit pixel value.
 
-use dlc_model::compare::{self, BoxLimits, BoxMatch, Position};
+use dlc_model::compare::{self, BoxLimits, BoxMatch, Limits, Position};
 pub(super) use dlc_model::compare::{Mismatch, Prediction, map};
 use dlc_model::postprocess::classification::USUAL_TOP;
 use dlc_model::postprocess::detection::DEFAULT_THRESHOLD;
@@ -11,15 +11,11 @@ use dlc_model::postprocess::detection::DEFAULT_THRESHOLD;
 /// The tolerance for the mean difference of two input tensors, in 8-bit levels. It admits the
 /// different rounding of Pillow and torchvision, but not a different filter.
 const LEVELS_MAX: f64 = 0.5;
-/// The tolerance for the relative error of an output, given the same input.
-const OUTPUT_ERROR_MAX: f64 = 0.005;
-const CONFIDENCE_DIFFERENCE_MAX: f64 = 0.02;
-const COSINE_MIN: f64 = 0.999;
-const BOX_LIMITS: BoxLimits =
-    BoxLimits { confidence: CONFIDENCE_DIFFERENCE_MAX, position: Position::Pixels(4.0) };
-/// The fraction of the boxes that may differ at a confidence threshold of 0, where rounding decides
-/// between equal scores.
-const UNMATCHED_SHARE_MAX: f64 = 0.05;
+const LIMITS: Limits = Limits::VERIFICATION;
+const BOX_LIMITS: BoxLimits = BoxLimits {
+    confidence: LIMITS.box_confidence,
+    position: Position::Pixels(LIMITS.box_pixels.expect("verification limits each coordinate")),
+};
 /// The exporter stores at most this many values of an output, which are evenly spaced.
 const STORED_VALUES_MAX: usize = 1 << 20;
 /// The fraction of the pixels in a mask or a depth map that may differ from Python's for the same
@@ -48,19 +44,19 @@ pub(super) fn output(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64
     // The exporter subsamples a large output.
     let step = actual.len().div_ceil(STORED_VALUES_MAX).max(1);
     let actual = Vec::from_iter(actual.iter().step_by(step).copied());
-    compare::output(name, &actual, expected, OUTPUT_ERROR_MAX)
+    compare::output(name, &actual, expected, LIMITS.output_error)
 }
 
 /// Returns the cosine similarity of two embeddings.
 pub(super) fn embedding(actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
-    compare::embedding(actual, expected, COSINE_MIN)
+    compare::embedding(actual, expected, LIMITS.cosine)
 }
 
 /// Compares our best labels with all `expected` predictions, and returns the largest difference of
 /// a confidence.
 pub(super) fn ranking(actual: &[(String, f32)], expected: &[Prediction]) -> Result<f64, Mismatch> {
     let best = &actual[..actual.len().min(USUAL_TOP as usize)];
-    compare::ranking(best, expected, CONFIDENCE_DIFFERENCE_MAX)
+    compare::ranking(best, expected, LIMITS.probability)
 }
 
 /// Compares dlc's boxes (`actual`) with the original model's boxes (`expected`) for the same input,
@@ -73,7 +69,7 @@ pub(super) fn all_boxes(
     result.add_image(actual, expected, 0.0, BOX_LIMITS);
     // Matching is not one-to-one, so a surplus box can match too. Compare the counts as well.
     result.unmatched = result.unmatched.max(actual.len().abs_diff(expected.len()));
-    result.allow(UNMATCHED_SHARE_MAX)
+    result.allow(LIMITS.unmatched_boxes)
 }
 
 /// Compares the boxes that a user gets by default, except those so close to the threshold, or to
@@ -84,7 +80,7 @@ pub(super) fn confident_boxes(
     expected: &[Prediction],
 ) -> Result<BoxMatch, Mismatch> {
     let last = expected.iter().map(|found| found.confidence).reduce(f64::min).unwrap_or(0.0);
-    let threshold = last.max(DEFAULT_THRESHOLD.into()) + CONFIDENCE_DIFFERENCE_MAX;
+    let threshold = last.max(DEFAULT_THRESHOLD.into()) + LIMITS.box_confidence;
     let mut result = BoxMatch::default();
     result.add_image(actual, expected, threshold, BOX_LIMITS);
     result.allow(0.0)

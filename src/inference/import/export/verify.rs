@@ -280,7 +280,7 @@ impl Verifier<'_> {
         if self.manifest.task.has_map() {
             return self.check_maps(&tensors, &names, views);
         }
-        let outputs = self.predictor.model().backend.run(&tensors, &names)?;
+        let outputs = self.predictor.model().backends.reference.run(&tensors, &names)?;
         let has_predictions = self.originals[0].predictions.is_some();
         // Boxes can change places, so they are compared as sets.
         if self.manifest.task == OutputKind::Detection && has_predictions {
@@ -332,7 +332,7 @@ impl Verifier<'_> {
         let mut rows = Vec::new();
         for (tensors, views) in tensors.chunks(MAPS_PER_REQUEST).zip(views.chunks(MAPS_PER_REQUEST))
         {
-            let outputs = self.predictor.model().backend.run(tensors, names)?;
+            let outputs = self.predictor.model().backends.reference.run(tensors, names)?;
             for (original, outputs) in self.originals[rows.len()..].iter().zip(&outputs) {
                 self.agreement
                     .add_outputs(original, outputs)

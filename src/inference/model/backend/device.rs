@@ -75,13 +75,30 @@ pub enum GpuError {
     /// ONNX Runtime has left the whole graph to the CPU.
     #[error("the GPU supports none of the model's operators")]
     NoOperators,
-    /// The GPU's result for the test image differs from the CPU's result.
-    #[error("the GPU's output `{output}` differs from the CPU's by {percent} %")]
-    Disagrees {
-        /// The name of the output.
-        output: String,
-        /// The relative error.
-        percent: u32,
+    /// ONNX Runtime cannot run the graph on this GPU, and has given this diagnostic.
+    #[error("the GPU does not support the model: {0}")]
+    Unsupported(String),
+    /// NVIDIA's driver supports only this version of CUDA, such as 12,040 for 12.4.
+    #[error(
+        "NVIDIA's driver supports only CUDA {}.{}: install driver 580 or newer, for CUDA 13",
+        .0 / 1_000,
+        .0 % 1_000 / 10
+    )]
+    OldDriver(u32),
+    /// The installed libraries have no kernels for a GPU.
+    #[error(
+        "GPU {index}, {name}, has compute capability {}.{}, for which the installed ONNX Runtime \
+         has no kernels: use a GPU with 7.5, 8.0 to 9.0, or 12.0",
+        .capability.0,
+        .capability.1
+    )]
+    NoKernels {
+        /// The index of the GPU, counted from 0.
+        index: u8,
+        /// The name of the GPU.
+        name: String,
+        /// The major and the minor version.
+        capability: (u8, u8),
     },
 }
 

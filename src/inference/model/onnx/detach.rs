@@ -11,7 +11,7 @@ use super::schema::{data_location, entry_proto, graph_proto, model_proto, tensor
 pub const DETACHED_FILE: &str = "weights";
 /// The minimum size in bytes of a tensor that is turned into external data. Smaller tensors stay in
 /// the graph, because shape inference may need their values.
-const DETACHED_BYTES_MIN: usize = 64 << 10;
+pub(super) const DETACHED_BYTES_MIN: usize = 64 << 10;
 
 /// Returns `file` with each large initializer as external data, at its offset in `file` itself.
 ///
@@ -35,7 +35,7 @@ fn detach_tensor(tensor: &[u8], file: &[u8]) -> Result<Vec<u8>, OnnxError> {
         if data.len() < DETACHED_BYTES_MIN {
             return Ok(field(tensor_proto::RAW_DATA, data));
         }
-        Ok(reference(data.as_ptr().addr() - file.as_ptr().addr(), data.len()))
+        Ok(reference(DETACHED_FILE, data.as_ptr().addr() - file.as_ptr().addr(), data.len()))
     })
 }
 
@@ -59,15 +59,15 @@ fn rewrite(
     Ok(rewritten)
 }
 
-/// Encodes the fields of a tensor whose data is this part of [`DETACHED_FILE`].
-fn reference(offset: usize, length: usize) -> Vec<u8> {
+/// Encodes the fields of a tensor whose data is this part of the external `file`.
+pub(super) fn reference(file: &str, offset: usize, length: usize) -> Vec<u8> {
     let entry = |key: &str, value: &str| {
         let key = field(entry_proto::KEY, key.as_bytes());
         let value = field(entry_proto::VALUE, value.as_bytes());
         field(tensor_proto::EXTERNAL_DATA, &[key, value].concat())
     };
     [
-        entry("location", DETACHED_FILE),
+        entry("location", file),
         entry("offset", &offset.to_string()),
         entry("length", &length.to_string()),
         encode_integer(tensor_proto::DATA_LOCATION, data_location::EXTERNAL),

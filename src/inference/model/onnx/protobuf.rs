@@ -138,6 +138,23 @@ pub fn get_integer(message: &[u8], number: u64) -> Option<u64> {
     values.last()
 }
 
+/// Returns all integers of a repeated field, whether it is packed or not.
+pub(crate) fn get_integers(message: &[u8], number: u64) -> Result<Vec<u64>, OnnxError> {
+    let mut integers = Vec::new();
+    for field in fields(message) {
+        let field = field?;
+        match field.value {
+            _ if field.number != number => {}
+            Value::Varint(value) => integers.push(value),
+            Value::Bytes(packed) => integers.extend(unpack_varints(packed).take(FIELDS_MAX + 1)),
+        }
+        if integers.len() > FIELDS_MAX {
+            return Err(OnnxError::TooManyItems(FIELDS_MAX));
+        }
+    }
+    Ok(integers)
+}
+
 /// Iterates over the integers of a packed field.
 pub(crate) fn unpack_varints(packed: &[u8]) -> impl Iterator<Item = u64> {
     let mut reader = fields(packed);
@@ -177,6 +194,11 @@ pub(crate) fn field(number: u64, content: &[u8]) -> Vec<u8> {
 /// Encodes a varint field.
 pub(crate) fn encode_integer(number: u64, value: u64) -> Vec<u8> {
     [encode_varint(number << 3), encode_varint(value)].concat()
+}
+
+/// Encodes a field of the type `float`.
+pub(crate) fn encode_float(number: u64, value: f32) -> Vec<u8> {
+    [encode_varint(number << 3 | 5), value.to_le_bytes().into()].concat()
 }
 
 #[cfg(test)]

@@ -10,6 +10,12 @@ pub(super) mod model_proto {
     pub(crate) const FUNCTIONS: u64 = 25;
 }
 
+/// Fields of `OperatorSetIdProto`.
+pub(super) mod operator_set_proto {
+    pub(crate) const DOMAIN: u64 = 1;
+    pub(crate) const VERSION: u64 = 2;
+}
+
 /// Fields of `TrainingInfoProto`.
 pub(super) mod training_proto {
     pub(crate) const INITIALIZATION: u64 = 1;
@@ -48,6 +54,7 @@ pub(super) mod node_proto {
     pub(crate) const OP_TYPE: u64 = 4;
     pub(crate) const ATTRIBUTE: u64 = 5;
     pub(crate) const DOC_STRING: u64 = 6;
+    pub(crate) const DOMAIN: u64 = 7;
     pub(crate) const METADATA_PROPS: u64 = 9;
 }
 
@@ -117,6 +124,7 @@ pub(super) mod shape_proto {
 /// Fields of `TensorShapeProto.Dimension`.
 pub(super) mod dimension_proto {
     pub(crate) const DIM_VALUE: u64 = 1;
+    pub(crate) const DIM_PARAM: u64 = 2;
 }
 
 /// Fields of `StringStringEntryProto`.
@@ -127,6 +135,7 @@ pub(super) mod entry_proto {
 
 /// Values of `AttributeProto.AttributeType`.
 pub(super) mod attribute_type {
+    pub(crate) const FLOAT: u64 = 1;
     pub(crate) const INT: u64 = 2;
     pub(crate) const TENSOR: u64 = 4;
     pub(crate) const INTS: u64 = 7;
@@ -140,7 +149,7 @@ pub(super) mod data_type {
     pub(crate) const INT8: u64 = 3;
     pub(crate) const INT32: u64 = 6;
     pub(crate) const INT64: u64 = 7;
-    const BOOL: u64 = 9;
+    pub(crate) const BOOL: u64 = 9;
     pub(crate) const FLOAT16: u64 = 10;
     pub(crate) const DOUBLE: u64 = 11;
     const UINT32: u64 = 12;

@@ -1,17 +1,17 @@
-//! The CUDA provider. It has not run on a real GPU: see `make gpu-test`.
+//! The CUDA provider, and NVIDIA's driver.
 
-use std::ffi::{CStr, c_char, c_int};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use dlc_model::backend::GpuError;
+use cudarc::driver::result::{self as driver, DriverError, ctx, device, primary_ctx};
+use cudarc::driver::sys::{self, CUcontext, CUdevice_attribute as Attribute, CUresult};
+use dlc_model::backend::{BackendError, GpuError, GraphForm};
 use dlc_sandbox::{OWN_PROGRAM, SANDBOX_FLAG};
-use libloading::Library;
 use ort::ep::cuda::ConvAlgorithmSearch;
 use ort::ep::{ArenaExtendStrategy, CUDA};
 use ort::session::builder::SessionBuilder;
 
-use super::{find_library, load_library};
+use super::{GpuProperties, Inventory, find_library, load_library};
 
 /// The argument that makes a subprocess initialize the CUDA driver and exit. That process gets no
 /// input, and is not confined.
@@ -22,6 +22,12 @@ const PROVIDER: &str = "libonnxruntime_providers_cuda.so";
 /// would notice a missing cuDNN only at the first convolution.
 const DEPENDENCIES: [&str; 4] =
     ["libcudart.so.13", "libcublas.so.13", "libcurand.so.10", "libcudnn.so.9"];
+/// The CUDA version of the libraries, as the driver reports versions.
+const DRIVER_VERSION_MIN: u32 = 13_000;
+/// The compute capabilities for which the ONNX Runtime of `make gpu-libraries` has kernels. It has
+/// no PTX from which the driver could compile others.
+pub(crate) const KNOWN_CAPABILITIES: [(u8, u8); 6] =
+    [(7, 5), (8, 0), (8, 6), (8, 9), (9, 0), (12, 0)];
 
 /// Loads the CUDA libraries. Must be called before the sandbox restricts this process's file
 /// access.
@@ -47,38 +53,77 @@ pub(crate) fn preload() -> Result<(), GpuError> {
     GpuError::check_installed(driver, libraries)
 }
 
-/// Returns the names of the visible GPUs.
-pub(crate) fn list() -> Result<Vec<String>, GpuError> {
-    let failed = |error: libloading::Error| GpuError::Provider(error.to_string());
-    let check = |code: c_int| if code == 0 { Ok(()) } else { Err(GpuError::CudaDriver(code)) };
-    // SAFETY: the signatures are those of `cuda.h`, and each call writes only within its arguments.
+/// Initializes the driver, which must be installed, and returns the visible GPUs.
+pub(crate) fn list() -> Result<Inventory, BackendError> {
+    driver::init().map_err(error)?;
+    let mut version = 0;
+    // SAFETY: the call writes only to its argument.
+    unsafe { sys::cuDriverGetVersion(&mut version) }.result().map_err(error)?;
+    let version = version as u32;
+    if version < DRIVER_VERSION_MIN {
+        return Err(GpuError::OldDriver(version).into());
+    }
+    let gpus = (0..device::get_count().map_err(error)?).map(describe);
+    let gpus = gpus.collect::<Result<_, _>>().map_err(error)?;
+    Ok(Inventory { driver_version: Some(version), gpus })
+}
+
+fn describe(index: i32) -> Result<GpuProperties, DriverError> {
+    let gpu = device::get(index)?;
+    // SAFETY: the driver has returned this device.
+    let attribute = |name| unsafe { device::get_attribute(gpu, name) };
+    let major = attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
+    let minor = attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
+    Ok(GpuProperties {
+        name: device::get_name(gpu)?,
+        capability: Some((major as u8, minor as u8)),
+        multiprocessors: attribute(Attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT)? as u32,
+    })
+}
+
+/// Makes the calling thread use the GPU with this `index`, and returns that GPU's primary context.
+/// The context lives until the process ends.
+pub(super) fn make_current(index: u8) -> Result<CUcontext, BackendError> {
+    let gpu = device::get(index.into()).map_err(error)?;
+    // SAFETY: the driver has returned this device, and then this context.
     unsafe {
-        let driver = Library::new(DRIVER).map_err(failed)?;
-        let init = driver.get::<extern "C" fn(u32) -> c_int>("cuInit").map_err(failed)?;
-        let get_count = driver.get::<extern "C" fn(&mut c_int) -> c_int>("cuDeviceGetCount");
-        let get_name =
-            driver.get::<extern "C" fn(*mut c_char, c_int, c_int) -> c_int>("cuDeviceGetName");
-        let get_name = get_name.map_err(failed)?;
-        let mut count = 0;
-        check(init(0))?;
-        check(get_count.map_err(failed)?(&mut count))?;
-        let mut names = Vec::new();
-        for device in 0..count {
-            let mut name = [0; 128];
-            check(get_name(name.as_mut_ptr(), name.len() as c_int - 1, device))?;
-            names.push(CStr::from_ptr(name.as_ptr()).to_string_lossy().into_owned());
-        }
-        Ok(names)
+        let context = primary_ctx::retain(gpu).map_err(error)?;
+        ctx::set_current(context).map_err(error)?;
+        Ok(context)
     }
 }
 
-/// Makes the session run on the CUDA device `index`.
-pub(super) fn attach(builder: SessionBuilder, index: u8) -> ort::Result<SessionBuilder> {
+/// Returns the least free memory of the GPUs with these `indices`.
+pub(crate) fn free_bytes(indices: &[u8]) -> Result<u64, BackendError> {
+    let mut least = u64::MAX;
+    for index in indices {
+        make_current(*index)?;
+        let (free, _) = driver::mem_get_info().map_err(error)?;
+        least = least.min(free as u64);
+    }
+    Ok(least)
+}
+
+pub(super) fn error(DriverError(code): DriverError) -> BackendError {
+    match code {
+        CUresult::CUDA_ERROR_OUT_OF_MEMORY => BackendError::BatchOutOfMemory,
+        _ => GpuError::CudaDriver(code as i32).into(),
+    }
+}
+
+/// Makes the session run its `graph` on the CUDA device `index`.
+pub(super) fn attach(
+    builder: SessionBuilder,
+    index: u8,
+    graph: GraphForm,
+) -> ort::Result<SessionBuilder> {
+    let is_tuned = graph == GraphForm::Rewritten;
     let provider = CUDA::default()
         .with_device_id(index.into())
-        // Tensor cores stay idle without TF32. It is ONNX Runtime's default, and PyTorch's for
-        // convolutions.
-        .with_tf32(true)
+        // Tensor cores need TF32 for float32, and the channels of a convolution last.
+        .with_tf32(is_tuned)
+        .with_prefer_nhwc(is_tuned)
+        .with_fuse_conv_bias(is_tuned)
         // By default each new batch size is benchmarked, and doubles the reserved memory.
         .with_conv_algorithm_search(ConvAlgorithmSearch::Heuristic)
         .with_arena_extend_strategy(ArenaExtendStrategy::SameAsRequested);

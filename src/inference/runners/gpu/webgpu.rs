@@ -9,12 +9,14 @@ use ort::environment::Environment;
 use ort::memory::DeviceType;
 use ort::session::builder::SessionBuilder;
 
-use super::{find_library, load_library};
+use super::{GpuProperties, Inventory, find_library, load_library};
 use crate::error::one_line;
 
 const LOADER: &str = "libvulkan.so.1";
 const PLUGIN: &str = "libonnxruntime_providers_webgpu.so";
 const NAME: &str = "WebGpuExecutionProvider";
+/// WebGPU does not tell the size of a GPU, so the planner assumes a small one.
+const ASSUMED_MULTIPROCESSORS: u32 = 4;
 
 /// Loads Vulkan, all its drivers, and the plugin. Must be called before the sandbox restricts this
 /// process's file access.
@@ -48,8 +50,8 @@ fn driver_of(manifest: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Registers the WebGPU plugin with ONNX Runtime, and returns the vendor of its GPU.
-pub(crate) fn register(environment: &Environment) -> Result<String, GpuError> {
+/// Registers the WebGPU plugin with ONNX Runtime, and returns its GPU, named by its vendor.
+pub(crate) fn register(environment: &Environment) -> Result<Inventory, GpuError> {
     let failed = |error: ort::Error| GpuError::Provider(one_line(error.message()));
     let plugin = find_library(PLUGIN).unwrap_or_default();
     environment.register_ep_library("webgpu", plugin).map_err(failed)?;
@@ -57,7 +59,9 @@ pub(crate) fn register(environment: &Environment) -> Result<String, GpuError> {
     let device = first_device(environment).ok_or(GpuError::Provider(none.into()))?;
     let hardware = device.hardware_device();
     let vendor = hardware.vendor().map_err(failed)?;
-    Ok(if hardware.ty() == DeviceType::CPU { "a software driver" } else { vendor }.into())
+    let name = if hardware.ty() == DeviceType::CPU { "a software driver" } else { vendor }.into();
+    let gpu = GpuProperties { name, capability: None, multiprocessors: ASSUMED_MULTIPROCESSORS };
+    Ok(Inventory { driver_version: None, gpus: vec![gpu] })
 }
 
 fn first_device(environment: &Environment) -> Option<Device<'_>> {

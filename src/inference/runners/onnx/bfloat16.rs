@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use dlc_model::backend::{BackendError, Runtime};
 use dlc_model::onnx;
-use dlc_model::tensor::NamedTensors;
 use dlc_model::weights::MappedWeights;
 use dlc_os::memory::process_memory;
 use dlc_sandbox::{SandboxError, TimeLimit, limit_memory, process_cpu_time};
@@ -26,8 +25,8 @@ use super::{
     STACK_BYTES, first_session_bytes, limit_growth, release_freed_memory, warm_up_time,
     while_releasing,
 };
-use crate::runner::{Images, Model, Readiness, RunnerOptions};
-use crate::test_size::growth;
+use crate::runner::{Images, Model, OutputBatch, Readiness, RunnerOptions};
+use crate::test_image::growth;
 
 /// Maximum number of input values in one batch: four images of 224 x 224. Their activations take
 /// as much cache as the activations of two images in float32.
@@ -189,7 +188,7 @@ fn choose_batch_size(
 }
 
 impl Model for Bfloat16Model {
-    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<OutputBatch>, BackendError> {
         if let Some(error) = self.failure.get() {
             return Err(error.clone());
         }
@@ -201,7 +200,7 @@ impl Model for Bfloat16Model {
             let count = self.signature.fixed_batch.unwrap_or(batch.len());
             let own_time = TIME_SLACK + TIME_FACTOR * count as u32 * self.image_time;
             let _limits = limit_time(own_time, threads)?;
-            self.signature.batch(batch)?.run(&self.session, outputs, Arena::Keep)
+            self.signature.run(&self.session, batch, outputs, Arena::Keep)
         });
         result.map_err(|error| self.failure.get_or_init(|| error).clone())
     }

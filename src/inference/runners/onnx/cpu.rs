@@ -10,7 +10,6 @@ use dlc_image::{InputImage, Normalization};
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx;
-use dlc_model::tensor::NamedTensors;
 use dlc_model::weights::WeightsFile;
 use dlc_os::memory::process_memory;
 use dlc_sandbox::{TimeLimit, limit_memory, process_cpu_time};
@@ -25,8 +24,8 @@ use super::{
     STACK_BYTES, TEST_MODEL, first_session_bytes, limit_growth, memory_budget, warm_up_time,
 };
 use crate::findings::Measurements;
-use crate::runner::{Images, Load, Model, Readiness, RunnerOptions};
-use crate::test_size::{growth, growth_at};
+use crate::runner::{Images, Load, Model, OutputBatch, Readiness, RunnerOptions};
+use crate::test_image::{growth, growth_at};
 
 /// Added to the memory limit, for the outputs and the allocator's overhead.
 const MEMORY_SLACK: u64 = 256 << 20;
@@ -75,7 +74,7 @@ impl CpuModel {
     /// Fails if the file is invalid, or if the model's input is unsupported.
     pub(crate) fn load_with_limits(
         load: Load,
-        RunnerOptions { input, normalization, .. }: &RunnerOptions,
+        RunnerOptions { input, normalization, is_beside_gpu, .. }: &RunnerOptions,
     ) -> Result<CpuModel, BackendError> {
         // The first session initializes the runtime, which takes many seconds under emulation.
         start_session(TEST_MODEL, SessionOptions::new(1, input))?;
@@ -85,7 +84,8 @@ impl CpuModel {
         let time = warm_up_time(&file, input);
         let limit = TimeLimit::of_thread(time)?;
         let is_measured = load.measurements.is_some();
-        let mut model = CpuModel::start(load, input.clone(), normalization)?;
+        let first_threading = is_beside_gpu.then_some(Threading::Occasional);
+        let mut model = CpuModel::start(load, input.clone(), normalization, first_threading)?;
         drop(limit);
         model.is_limited = true;
         // The allocator keeps what the next check takes, so the final limit applies already.
@@ -95,17 +95,18 @@ impl CpuModel {
             let limit = TimeLimit::of_thread(2 * time)?;
             model.check_batching();
             drop(limit);
-            model.switch_to(model.full_threading)?;
+            model.switch_to(first_threading.unwrap_or(model.full_threading))?;
         }
         Ok(model)
     }
 
     /// Creates the session. A model without measurements is warmed up on all threads, which gives
-    /// its time and memory.
+    /// its time and memory. `first_threading` overrides the choice of the session.
     pub(super) fn start(
         Load { weights, measurements }: Load,
         input: InputSpec,
         normalization: &Normalization,
+        first_threading: Option<Threading>,
     ) -> Result<CpuModel, BackendError> {
         let file = weights.map().map_err(BackendError::unreadable)?;
         onnx::check_self_contained(&file)?;
@@ -113,7 +114,7 @@ impl CpuModel {
         file.release_pages();
         let choose = |measured: &Measurements| choose_threading(&weights, measured);
         let threading = measurements.as_ref().map_or(Threading::IntraOp, choose);
-        let session = CpuSession::start(&weights, &input, threading)?;
+        let session = CpuSession::start(&weights, &input, first_threading.unwrap_or(threading))?;
         let (measured, full_threading) = match measurements {
             Some(measured) => (measured, threading),
             None => {
@@ -169,7 +170,7 @@ impl CpuModel {
         let Measurements { image_bytes, batch_size, .. } = self.measured;
         let batches = match self.full_threading {
             Threading::PerImage => rayon::current_num_threads() as u64,
-            Threading::IntraOp => 1,
+            Threading::IntraOp | Threading::Occasional => 1,
         };
         // One more batch stands for the arena of the warm-up, which this session may not have run.
         let bytes = BATCH_BYTES_MIN.max(image_bytes * batch_size as u64) * (batches + 1);
@@ -191,20 +192,20 @@ impl CpuModel {
         session: &Session,
         images: &[InputImage],
         names: &[&str],
-    ) -> Result<Vec<NamedTensors>, BackendError> {
+    ) -> Result<OutputBatch, BackendError> {
         let count = self.signature.fixed_batch.unwrap_or(images.len());
         let image_time = self.measured.image_time.mul_f64(growth(&self.input));
         let time = TIME_SLACK + TIME_FACTOR * count as u32 * image_time;
         let _limit = TimeLimit::of_thread(time)?;
         // The arena would keep a panorama's gigabytes, and could not reuse them for a wider image.
         let arena = if self.has_panorama(images) { Arena::Shrink } else { Arena::Keep };
-        self.signature.batch(images)?.run(session, names, arena)
+        self.signature.run(session, images, names, arena)
     }
 }
 
 impl Model for CpuModel {
     /// Splits the images of one request across the compute threads.
-    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<OutputBatch>, BackendError> {
         let batch_sizes = self.signature.batch_sizes(outputs, self.measured.batch_size)?;
         let threads = rayon::current_num_threads();
         // The memory may not suffice for a panorama on each thread.
@@ -221,7 +222,9 @@ impl Model for CpuModel {
             Threading::PerImage => {
                 Schedule { threads: busy_threads, shares: 2 * busy_threads, batch_sizes }
             }
-            Threading::IntraOp => Schedule { threads: 1, shares: 1, batch_sizes },
+            Threading::IntraOp | Threading::Occasional => {
+                Schedule { threads: 1, shares: 1, batch_sizes }
+            }
         };
         let started = Instant::now();
         let tensors = schedule.run(images, |batch| self.run_batch(session.get(), batch, outputs));

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use dlc_model::backend::{BackendError, WeightsError};
+use dlc_model::backend::BackendError;
 use dlc_model::manifest::InputSpec;
 use dlc_model::weights::WeightsFile;
 use ort::session::Session;
@@ -27,6 +27,9 @@ pub(super) enum Threading {
     PerImage,
     /// All threads share each operator.
     IntraOp,
+    /// Like `IntraOp`, in a session that starts quickly and computes slowly. It suits the few images
+    /// with which a GPU is checked.
+    Occasional,
 }
 
 /// A session, and what is needed to replace it.
@@ -50,10 +53,11 @@ impl CpuSession {
         let started = Instant::now();
         let threads = match threading {
             Threading::PerImage => 1,
-            Threading::IntraOp => rayon::current_num_threads(),
+            Threading::IntraOp | Threading::Occasional => rayon::current_num_threads(),
         };
         let file = weights.map().map_err(BackendError::unreadable)?;
-        let options = SessionOptions::new(threads, input);
+        let packs_weights = threading != Threading::Occasional;
+        let options = SessionOptions { packs_weights, ..SessionOptions::new(threads, input) };
         let session = while_releasing(&file, || start_session(&file, options))?;
         release_freed_memory();
         let creation_time = started.elapsed();
@@ -70,11 +74,7 @@ impl CpuSession {
         drop(self);
         release_freed_memory();
         // The node has verified the file before the first session, which may be days ago.
-        let expected = weights.digest().map_err(BackendError::unreadable)?;
-        let actual = weights.hash().map_err(BackendError::unreadable)?;
-        if actual != expected {
-            return Err(WeightsError::DigestMismatch { expected, actual }.into());
-        }
+        weights.verify_again()?;
         CpuSession::start(weights, input, threading)
     }
 
@@ -98,7 +98,9 @@ impl CpuSession {
         self.waste = match self.threading {
             _ if self.threading == best => Duration::ZERO,
             Threading::PerImage => self.waste + elapsed.mul_f64(idle_share),
-            Threading::IntraOp => self.waste + elapsed.mul_f64(INTRA_OP_WASTE),
+            Threading::IntraOp | Threading::Occasional => {
+                self.waste + elapsed.mul_f64(INTRA_OP_WASTE)
+            }
         };
     }
 }

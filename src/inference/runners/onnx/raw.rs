@@ -2,7 +2,7 @@
 
 use dlc_model::backend::{BackendError, SignatureError};
 use dlc_model::onnx;
-use dlc_model::tensor::{Elements, NamedTensors, Tensor};
+use dlc_model::tensor::{Elements, Tensor};
 use dlc_model::weights::MappedWeights;
 use dlc_sandbox::{SandboxError, TimeLimit, limit_memory};
 use half::f16;
@@ -27,7 +27,8 @@ pub(crate) struct RawModel {
 impl RawModel {
     /// Limits the memory of this whole process, and loads `file`.
     pub(crate) fn load(file: &MappedWeights, threads: usize) -> Result<RawModel, BackendError> {
-        let options = SessionOptions { threads, has_variable_size: true, delegate: None };
+        let options =
+            SessionOptions { has_variable_size: true, ..SessionOptions::with_threads(threads) };
         // The first session initializes the runtime, which takes many seconds under emulation.
         start_session(TEST_MODEL, SessionOptions { threads: 1, ..options })?;
         limit_memory(first_session_bytes(file).map(|bytes| bytes + STACK_BYTES * threads as u64));
@@ -51,21 +52,18 @@ impl RawModel {
     /// Runs the model on the encoded input tensors in `request`, and returns the encoded outputs.
     pub(crate) fn run(&self, request: &[u8]) -> Result<Vec<u8>, BackendError> {
         let outlets = self.session.inputs();
-        let input_names = Vec::from_iter(outlets.iter().map(Outlet::name));
-        let decoded = tensors::decode(request, 1, &input_names).and_then(|mut runs| runs.pop());
+        let decoded = tensors::decode(request, outlets.len());
         let inputs = decoded.ok_or(SandboxError::MalformedMessage)?;
-        let values = inputs.values().map(|tensor| tensor.shape.iter().product::<usize>()).sum();
+        let values = inputs.iter().map(|tensor| tensor.shape.iter().product::<usize>()).sum();
         let _limit = TimeLimit::of_thread(time_limit(self.file_bytes, values))?;
-        let inputs = outlets.iter().map(|outlet| convert(&inputs[outlet.name()], outlet));
+        let inputs = inputs.iter().zip(outlets).map(|(tensor, outlet)| convert(tensor, outlet));
         let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         let names = self.output_names();
         let outputs = evaluate(&self.session, &inputs, &names, Arena::Keep)?;
         if outputs.iter().map(size_in_bytes).sum::<usize>() > OUTPUT_BYTES_MAX {
             return Err(BackendError::BatchOutOfMemory);
         }
-        let outputs =
-            NamedTensors::from_iter(names.iter().map(|name| name.to_string()).zip(outputs));
-        Ok(tensors::encode(&[outputs], &names))
+        Ok(tensors::encode(&outputs))
     }
 
     /// Returns the names of the outputs that are tensors of numbers.

@@ -5,12 +5,11 @@ use std::ops::{Range, RangeInclusive};
 use dlc_image::InputImage;
 use dlc_model::backend::BackendError;
 use dlc_model::manifest::InputSpec;
-use dlc_model::tensor::NamedTensors;
 use parking_lot::Mutex;
 use rayon::prelude::*;
 
 use super::signature::Signature;
-use crate::runner::{Images, Readiness};
+use crate::runner::{Images, OutputBatch, Readiness};
 
 /// Lower bound on the preferred number of images per thread in one request. The threads wait for
 /// each other at the end of a request, so small requests waste time.
@@ -33,8 +32,8 @@ impl Schedule {
     pub(super) fn run(
         &self,
         images: Images,
-        run_batch: impl Fn(&[InputImage]) -> Result<Vec<NamedTensors>, BackendError> + Sync,
-    ) -> Result<Vec<NamedTensors>, BackendError> {
+        run_batch: impl Fn(&[InputImage]) -> Result<OutputBatch, BackendError> + Sync,
+    ) -> Result<Vec<OutputBatch>, BackendError> {
         let taken = Mutex::new(0);
         let next_batch = || -> Option<Range<usize>> {
             let mut taken = taken.lock();
@@ -53,7 +52,7 @@ impl Schedule {
             (0..self.threads).into_par_iter().with_max_len(1).map(compute).collect();
         let mut batches = Vec::from_iter(batches?.into_iter().flatten());
         batches.sort_by_key(|(start, _)| *start);
-        Ok(batches.into_iter().flat_map(|(_, images)| images).collect())
+        Ok(batches.into_iter().map(|(_, batch)| batch).collect())
     }
 }
 

@@ -3,21 +3,22 @@
 //! A *detached* graph is a copy of an ONNX file without its large weights, to which it refers by
 //! their offsets in the original file.
 
+use std::borrow::Borrow;
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
 use std::ptr::{NonNull, null, null_mut};
 use std::sync::OnceLock;
 
-use dlc_model::backend::{BackendError, Runtime, SignatureError};
+use dlc_model::backend::{BackendError, GpuError, GraphForm, Runtime, SignatureError};
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::{DETACHED_FILE, LEVELS_PREFIX, MASK_NAME, detach_weights};
 use dlc_model::tensor::{Elements, Tensor};
 use half::f16;
-use ort::AsPointer as _;
 use ort::environment::Environment;
 use ort::session::builder::SessionBuilder;
 use ort::session::{RunOptions, Session};
 use ort::value::{DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, ValueType};
+use ort::{AsPointer as _, ErrorCode};
 
 use crate::error::{is_out_of_memory, one_line, ort_error};
 use crate::gpu::Gpu;
@@ -47,21 +48,28 @@ pub(crate) struct SessionOptions {
     /// Whether the shape of the input differs from run to run.
     pub(crate) has_variable_size: bool,
     pub(crate) delegate: Option<Delegate>,
+    /// Whether the weights are rearranged for the CPU's kernels, which slows the start.
+    pub(crate) packs_weights: bool,
 }
 
 /// An execution provider that takes the operators which it supports. The other operators run on
 /// ONNX Runtime's own CPU kernels.
 #[derive(Clone, Copy)]
 pub(crate) enum Delegate {
-    /// A GPU that this process has opened.
-    Gpu(Gpu),
+    /// A GPU that this process has opened, and the form of the graph that it gets.
+    Gpu(Gpu, GraphForm),
     /// OpenVINO in bfloat16, which computes this many batches at once, each on one thread.
     OpenVino { streams: usize },
 }
 
 impl SessionOptions {
     pub(super) fn new(threads: usize, input: &InputSpec) -> SessionOptions {
-        SessionOptions { threads, has_variable_size: input.has_variable_size(), delegate: None }
+        let has_variable_size = input.has_variable_size();
+        SessionOptions { has_variable_size, ..SessionOptions::with_threads(threads) }
+    }
+
+    pub(crate) fn with_threads(threads: usize) -> SessionOptions {
+        SessionOptions { threads, has_variable_size: false, delegate: None, packs_weights: true }
     }
 }
 
@@ -75,17 +83,16 @@ pub(crate) fn environment() -> Result<&'static Environment, BackendError> {
 }
 
 pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Session, BackendError> {
-    start_detached(&detach_weights(file)?, file, options)
+    start_detached(&detach_weights(file)?, &[(DETACHED_FILE, file)], options)
 }
 
-/// Creates a session for `graph`, a copy of the ONNX `file` that only refers to the large weights
-/// by their offsets in `file`.
+/// Creates a session for `graph`, whose external data is in `files`. Each has a name and a content.
 pub(super) fn start_detached(
     graph: &[u8],
-    file: &[u8],
+    files: &[(&str, &[u8])],
     options: SessionOptions,
 ) -> Result<Session, BackendError> {
-    let SessionOptions { threads, has_variable_size, delegate } = options;
+    let SessionOptions { threads, has_variable_size, delegate, packs_weights } = options;
     let environment = environment()?;
     let start = || {
         let builder = Session::builder(environment)?.with_intra_threads(threads)?;
@@ -94,41 +101,56 @@ pub(super) fn start_detached(
         // A memory pattern allocates a separate block for each input shape, so with variable sizes
         // the memory would keep growing.
         let mut builder = builder.with_memory_pattern(!has_variable_size)?;
+        if !packs_weights {
+            builder = builder.with_config_entry("session.disable_prepacking", "1")?;
+        }
         if let Some(delegate) = delegate {
             builder = builder.with_config_entry("session.record_ep_graph_assignment_info", "1")?;
             builder = match delegate {
-                Delegate::Gpu(gpu) => gpu.attach(environment, builder)?,
+                Delegate::Gpu(gpu, graph) => gpu.attach(environment, builder, graph)?,
                 Delegate::OpenVino { streams } => openvino::attach(environment, builder, streams)?,
             };
         }
-        lend_weights(&mut builder, file)?;
+        lend_weights(&mut builder, files)?;
         builder.commit_from_memory(graph)
     };
-    start().map_err(|error: ort::Error| session_error(error.message(), delegate))
+    start().map_err(|error: ort::Error| match (error.code(), delegate) {
+        (ErrorCode::NotImplemented | ErrorCode::InvalidGraph, Some(Delegate::Gpu(..))) => {
+            GpuError::Unsupported(one_line(error.message())).into()
+        }
+        _ => session_error(error.message(), delegate),
+    })
 }
 
 /// Returns the error of a session that ONNX Runtime has failed to create, with this `message`.
 fn session_error(message: &str, delegate: Option<Delegate>) -> BackendError {
     // On a GPU, only the runtime's own message tells whose memory is full.
-    let is_on_gpu = matches!(delegate, Some(Delegate::Gpu(_)));
+    let is_on_gpu = matches!(delegate, Some(Delegate::Gpu(..)));
     if is_out_of_memory(message) && !is_on_gpu {
         return BackendError::ModelOutOfMemory;
     }
     BackendError::Rejected(one_line(message))
 }
 
-/// Tells `builder` that the graph's external weights are in `file`. The builder must be committed
-/// while `file` is alive, and then copies what its session needs.
-fn lend_weights(builder: &mut SessionBuilder, file: &[u8]) -> ort::Result<()> {
-    let name = CString::new(DETACHED_FILE)?;
-    // SAFETY: each array has one element. ONNX Runtime copies the name, and only reads the buffer.
+/// Tells `builder` that the graph's external weights are in `files`. The builder must be committed
+/// while they are alive, and then copies what its session needs.
+fn lend_weights(builder: &mut SessionBuilder, files: &[(&str, &[u8])]) -> ort::Result<()> {
+    if files.is_empty() {
+        return Ok(());
+    }
+    let names = files.iter().map(|(name, _)| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
+    let name_pointers = Vec::from_iter(names.iter().map(|name| name.as_ptr()));
+    let starts = Vec::from_iter(files.iter().map(|(_, data)| data.as_ptr().cast_mut().cast()));
+    let lengths = Vec::from_iter(files.iter().map(|(_, data)| data.len()));
+    // SAFETY: each array has an element per file. ONNX Runtime copies the names, and only reads the
+    // buffers.
     unsafe {
         ort::Error::result_from_status((ort::api().AddExternalInitializersFromMemory)(
             builder.ptr_mut(),
-            [name.as_ptr()].as_ptr(),
-            [file.as_ptr().cast_mut().cast()].as_ptr(),
-            [file.len()].as_ptr(),
-            1,
+            name_pointers.as_ptr(),
+            starts.as_ptr(),
+            lengths.as_ptr(),
+            files.len(),
         ))
     }
 }
@@ -229,7 +251,7 @@ pub(crate) enum Arena {
 /// the CPU, several threads may do so at once.
 pub(crate) fn evaluate(
     session: &Session,
-    inputs: &[DynValue],
+    inputs: &[impl Borrow<DynValue>],
     names: &[&str],
     arena: Arena,
 ) -> Result<Vec<Tensor>, BackendError> {
@@ -241,7 +263,7 @@ pub(crate) fn evaluate(
 /// exclusive access, which some execution providers need, but not the CPU provider.
 fn run(
     session: &Session,
-    inputs: &[DynValue],
+    inputs: &[impl Borrow<DynValue>],
     names: &[&str],
     arena: Arena,
 ) -> ort::Result<Vec<DynValue>> {
@@ -252,7 +274,7 @@ fn run(
     let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
     let input_names = input_names.collect::<Result<Vec<_>, _>>()?;
     let input_name_pointers = Vec::from_iter(input_names.iter().map(|name| name.as_ptr()));
-    let input_pointers = Vec::from_iter(inputs.iter().map(|input| input.ptr()));
+    let input_pointers = Vec::from_iter(inputs.iter().map(|input| input.borrow().ptr()));
     let names = names.iter().map(|name| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
     let name_pointers = Vec::from_iter(names.iter().map(|name| name.as_ptr()));
     let mut outputs = vec![null_mut(); names.len()];

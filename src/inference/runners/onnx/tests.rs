@@ -1,5 +1,7 @@
 //! Tests of the ONNX Runtime backend, on small handwritten graphs and against Python.
 
+mod rewrites;
+
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +18,7 @@ use test_support::onnx::{columns, external, file, floats, graph, integer, intege
 
 use super::cpu_session::{CpuSession, Threading};
 use super::*;
-use crate::runner::{Images, Load, Model as _};
+use crate::runner::{Images, Load, Model as _, OutputBatch};
 
 fn input(channels: u32, side: u32) -> InputSpec {
     let height = side;
@@ -37,7 +39,8 @@ fn load(input: InputSpec, file: &[u8]) -> Result<CpuModel, BackendError> {
 fn load_file(input: InputSpec, weights: WeightsFile) -> Result<CpuModel, BackendError> {
     let normalization = any_normalization(&input);
     weights.digest().expect("readable");
-    let mut model = CpuModel::start(Load { weights, measurements: None }, input, &normalization)?;
+    let mut model =
+        CpuModel::start(Load { weights, measurements: None }, input, &normalization, None)?;
     model.check_batching();
     model.switch_to(Threading::PerImage)?;
     Ok(model)
@@ -49,8 +52,8 @@ fn run(model: &CpuModel, pixels: &[f32], name: &str) -> Result<Vec<Tensor>, Back
     let image = |values: &[f32]| InputTensor { height, width, values: values.into() }.into();
     let list = Vec::from_iter(pixels.chunks(model.input.len()).map(image));
     let normalization = &any_normalization(&model.input);
-    let images = model.run(Images { list: &list, normalization }, &[name])?;
-    Ok(images.iter().map(|tensors| tensors[name].clone()).collect())
+    let batches = model.run(Images { list: &list, normalization }, &[name])?;
+    Ok(batches.iter().flat_map(OutputBatch::split).flatten().collect())
 }
 
 /// A model that returns the mean of each image, for an input of this `shape`.
@@ -151,7 +154,7 @@ fn the_memory_of_a_panorama_is_freed_after_its_run() {
 
     let before = process_memory("VmRSS:");
     let outputs = model.run(images, &["y"]).expect("runs");
-    assert_eq!(outputs[0]["y"].clone().into_floats(), [4.0]);
+    assert_eq!(outputs[0].tensors_of(0).remove(0).into_floats(), [4.0]);
     let scores_bytes = u64::from(WIDTH).pow(2) * size_of::<f32>() as u64;
     let kept_bytes = process_memory("VmRSS:").saturating_sub(before);
     assert!(kept_bytes < scores_bytes / 2, "{kept_bytes} of {scores_bytes} bytes are kept");
@@ -167,8 +170,8 @@ fn images_of_different_sizes_share_a_round() {
             InputTensor { height, width, values: vec![value; (height * width) as usize] }.into()
         });
     let images = Images { list: &list, normalization: &any_normalization(&input) };
-    let means = model.run(images, &["mean"]).expect("means").into_iter();
-    let means = means.flat_map(|tensors| tensors["mean"].clone().into_floats());
+    let means = model.run(images, &["mean"]).expect("means");
+    let means = means.iter().flat_map(OutputBatch::split).flatten().flat_map(Tensor::into_floats);
     assert_eq!(Vec::from_iter(means), [1.0, 2.0, 3.0, 4.0]);
     assert!(load(input, &mean([-1, 1, 3, 3])).is_err(), "the graph has a fixed size");
 }

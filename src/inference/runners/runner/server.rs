@@ -3,16 +3,16 @@
 use std::io;
 use std::ops::Range;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use dlc_image::{InputImage, Normalization};
 use dlc_model::backend::BackendError;
-use dlc_model::tensor::NamedTensors;
 use dlc_model::weights::{MappedWeights, WeightsFile};
 use dlc_os::compute_threads;
 use dlc_sandbox::{Request, SandboxError, Server, process_cpu_time};
 use parking_lot::Mutex;
 
-use super::{LoadRequest, Readiness, Response, Round, RunnerOptions, tensors};
+use super::{LoadRequest, OutputBatch, Readiness, Response, Round, RunnerOptions, outputs};
 use crate::findings::Measurements;
 
 /// The number of threads that a model's process leaves for its node, if the system limits threads.
@@ -64,12 +64,23 @@ impl Load {
 /// A model in the current process.
 pub trait Model: Send + Sync {
     /// Runs the model on the current Rayon pool, and returns the tensors named in `outputs` for
-    /// each image, like [`Backend::run`](dlc_model::backend::Backend::run).
+    /// each batch, in the order of the images.
     ///
     /// # Errors
     ///
     /// Fails if the model has no such output, or if the runtime reports an error.
-    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<NamedTensors>, BackendError>;
+    fn run(&self, images: Images, outputs: &[&str]) -> Result<Vec<OutputBatch>, BackendError>;
+
+    /// Runs the model, and returns the CPU time of all threads, or the time of the GPU.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Model::run`].
+    fn time(&self, images: Images, outputs: &[&str]) -> Result<Duration, BackendError> {
+        let started = process_cpu_time();
+        self.run(images, outputs)?;
+        Ok(process_cpu_time() - started)
+    }
 
     /// Returns what this process reports to the node after loading, such as the model's preferred
     /// number of images per request.
@@ -116,8 +127,8 @@ pub fn serve_model<M: Model>(
             Ok(dlc_types::encode(&(model.readiness(), model.measurements())))
         }
     };
-    // While a GPU computes one request, the images of the next request are converted to input
-    // tensors.
+    // While a GPU computes one request, the images of the next request are converted and
+    // uploaded.
     if options.gpu.is_some() { server.serve_overlapping(work) } else { server.serve(work) }
 }
 
@@ -133,13 +144,9 @@ fn run_round(
         list.push(InputImage { layout, bytes: bytes.into() });
     }
     let images = Images { list: &list, normalization };
-    let outputs: Vec<&str> = round.outputs.iter().map(String::as_str).collect();
+    let names: Vec<&str> = round.outputs.iter().map(String::as_str).collect();
     Ok(match round.response {
-        Response::Tensors => tensors::encode(&model.run(images, &outputs)?, &outputs),
-        Response::CpuTime => {
-            let started = process_cpu_time();
-            model.run(images, &outputs)?;
-            dlc_types::encode(&(process_cpu_time() - started))
-        }
+        Response::Tensors => outputs::encode(&model.run(images, &names)?),
+        Response::Time => dlc_types::encode(&model.time(images, &names)?),
     })
 }

@@ -45,8 +45,8 @@ fn run(model: &TorchModel, pixels: &[f32], output: &str) -> Vec<Vec<f32>> {
     let ones = vec![1.0; model.input.channels as usize];
     let images =
         Images { list: &list, normalization: &Normalization::new(&model.input, &ones, &ones) };
-    let images = model.run(images, &[output]).expect("outputs");
-    images.iter().map(|tensors| tensors[output].clone().into_floats()).collect()
+    let batches = model.run(images, &[output]).expect("outputs");
+    batches.iter().flat_map(OutputBatch::split).flatten().map(tensor::Tensor::into_floats).collect()
 }
 
 pub(crate) fn labeled_digits() -> Option<Vec<LabeledImage>> {

@@ -52,12 +52,14 @@ impl ActiveJob {
     /// says that no other job is runnable.
     pub(crate) fn task_size(&self, nodes: &Nodes, node: &NodeId, is_alone: bool) -> usize {
         let record = &nodes[node];
-        let parallelism = if self.is_tiled() { 1 } else { record.parallelism() };
+        let parallelism =
+            if self.is_tiled() { 1 } else { record.parallelism_of(&self.settings.model) };
         let query = self.speeds.query_time(node);
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;
         let waiting = self.leases.waiting();
-        // A round is one image per compute thread. With whole rounds, no thread idles at the end.
+        // A round is one image per compute thread, or one batch per GPU. With whole rounds, neither
+        // idles at the end.
         let mut rounds = queries_in_time.min(waiting) / parallelism;
         if self.settings.batch.is_none() {
             // Beside other jobs tasks stay small, because fairness is only as fine as a task.

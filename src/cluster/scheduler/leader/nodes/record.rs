@@ -69,8 +69,18 @@ impl WorkerRecord {
         self.status().is_some_and(|status| status.is_draining)
     }
 
+    /// Returns the most images that the node processes at once, with any of its models.
     pub(crate) fn parallelism(&self) -> usize {
-        self.status().map_or(1, |status| status.parallelism.max(1)).into()
+        let Some(status) = self.status() else { return 1 };
+        let on_gpus = status.models.values().filter_map(|placement| placement.parallelism);
+        on_gpus.fold(status.parallelism.max(1), u16::max).into()
+    }
+
+    /// Returns the number of images that the node processes at once with this `model`.
+    pub(crate) fn parallelism_of(&self, model: &ModelKey) -> usize {
+        let Some(status) = self.status() else { return 1 };
+        let on_gpus = status.models.get(model).and_then(|placement| placement.parallelism);
+        on_gpus.unwrap_or(status.parallelism).max(1).into()
     }
 
     /// Returns the maximum task size on this node for a job without a batch size.

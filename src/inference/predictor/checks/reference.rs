@@ -1,11 +1,11 @@
-//! The float32 row of one image, with which its row in bfloat16 is compared.
+//! The reference's row for one image, with which the row of a candidate is compared.
 //!
 //! A job's own rows say too little for that. They may have only the best label, or no box at all.
 //! So a reference has all labels, and the boxes well below the threshold.
 
 use std::sync::Arc;
 
-use dlc_image::{InputImage, Padding, Samples, View};
+use dlc_image::{Geometry, InputImage, Padding, Plan, Samples, View};
 use dlc_model::manifest::LABELS_MAX;
 use dlc_model::postprocess::detection::DEFAULT_THRESHOLD;
 use dlc_model::postprocess::{StopSignal, detection, maps};
@@ -15,6 +15,7 @@ use dlc_types::job::OutputSpec;
 use dlc_types::model::OutputKind;
 use dlc_types::outcome::Outcome;
 
+use super::CheckedModel;
 use crate::model::{LoadedModel, RowSpec};
 
 /// An image is blank if no color varies by more than this many of its 255 levels.
@@ -35,6 +36,7 @@ pub(super) struct Reference {
     row: Outcome,
     /// The thresholds for comparing boxes, or `None` if the model is not a detector.
     thresholds: Option<BoxThresholds>,
+    has_content: bool,
 }
 
 /// The confidences above which the boxes of one image are compared.
@@ -45,18 +47,18 @@ pub(super) struct BoxThresholds {
 }
 
 impl Reference {
-    /// Makes the reference from the float32 `tensors` of `view`. Returns `None` if the result could
-    /// not show a difference, because it is empty, uniform or an error.
+    /// Makes the reference from the CPU's `tensors` for `view`.
     pub(super) fn new(
         model: &LoadedModel,
         spec: &RowSpec,
         view: &Arc<View>,
         tensors: &NamedTensors,
         stop: &StopSignal,
-    ) -> Option<Reference> {
+    ) -> Reference {
         let make_row = |spec: &RowSpec| postprocess(model, spec, view, tensors, stop);
         let mut spec = spec.clone();
         let mut thresholds = None;
+        let mut has_boxes = true;
         let kind = spec.output.kind;
         if kind.is_classifier() {
             spec.output.top = Some(LABELS_MAX as u32);
@@ -64,13 +66,38 @@ impl Reference {
         } else if kind == OutputKind::Detection {
             // Most images may lack the classes of `--classes`, and would then show nothing.
             spec.output.classes.clear();
-            let confident = spec.output.threshold?.clamp(CONFIDENT_MIN, DEFAULT_THRESHOLD);
-            let best_candidates = BEST_CANDIDATE_SHARE * best_confidence(spec.clone(), make_row)?;
+            let threshold = spec.output.threshold.unwrap_or(DEFAULT_THRESHOLD);
+            let confident = threshold.clamp(CONFIDENT_MIN, DEFAULT_THRESHOLD);
+            let best = best_confidence(spec.clone(), make_row);
+            has_boxes = best.is_some();
+            let best_candidates = best.map_or(confident, |best| BEST_CANDIDATE_SHARE * best);
             spec.output.threshold = Some(COUNTERPART_SHARE * confident.min(best_candidates));
             thresholds = Some(BoxThresholds { confident, best_candidates });
         }
         let row = make_row(&spec);
-        has_content(kind, &row).then(|| Reference { view: view.clone(), spec, row, thresholds })
+        let has_content = has_boxes && has_content(kind, &row);
+        Reference { view: view.clone(), spec, row, thresholds, has_content }
+    }
+
+    /// Has the CPU compute a generated image. Returns `None` if the model fails on it.
+    pub(super) fn of_generated_image(checked: &CheckedModel) -> Option<Reference> {
+        let CheckedModel { model, spec, context } = *checked;
+        let input = &model.manifest.input;
+        // The widest input of a model that takes panoramas needs gigabytes.
+        let plan = Plan::new(input, (input.width.min(input.height), input.height));
+        let (width, height) = plan.tensor_size();
+        let image = InputImage::pattern(width, height);
+        let view = Arc::new(View { image, geometry: Geometry::new(width, height), warning: None });
+        let mut reference = None;
+        let result = model.run_on_reference(&[view], spec, context, &mut |view, tensors| {
+            reference = Some(Reference::new(model, spec, view, tensors, context.stop));
+        });
+        reference.filter(|reference| result.is_ok() && !reference.row.is_error())
+    }
+
+    /// Returns whether the result can show a difference: it is not empty, uniform or an error.
+    pub(super) fn has_content(&self) -> bool {
+        self.has_content
     }
 
     pub(super) fn view(&self) -> &Arc<View> {

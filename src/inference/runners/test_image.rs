@@ -1,10 +1,10 @@
-//! The size of the synthetic images with which a runner is warmed up and checked.
+//! The synthetic images with which a runner is warmed up and checked.
 //!
-//! That is the model's largest input, unless the model also takes panoramas. Attention needs time
+//! Their size is the model's largest input, unless it also takes panoramas. Attention needs time
 //! and memory in proportion to the square of the pixels, so a warm-up on the widest input of Depth
 //! Anything would take a minute and 9 GB, although most datasets have no such image.
 
-use dlc_image::Plan;
+use dlc_image::{InputImage, Plan};
 use dlc_model::manifest::InputSpec;
 
 /// The largest aspect ratio of a test image, if the model takes images of varying sizes.
@@ -15,6 +15,12 @@ pub(crate) fn test_size(input: &InputSpec) -> (u32, u32) {
     let width_max =
         if input.has_variable_size() { ASPECT_RATIO_MAX * input.height } else { u32::MAX };
     Plan::new(input, (input.width.min(width_max), input.height)).tensor_size()
+}
+
+/// Returns an image with gradients and edges, and a different pattern in each channel.
+pub(crate) fn test_image(input: &InputSpec) -> InputImage<'static> {
+    let (width, height) = test_size(input);
+    InputImage::pattern(width, height)
 }
 
 /// Returns how many times the time and memory of a test image the model's largest input may need.

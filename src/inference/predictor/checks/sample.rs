@@ -1,10 +1,11 @@
-//! The limits within which rows in bfloat16 must [agree](dlc_model::compare) with float32.
-//! `bin/docs/how-to/precision.md` states them for users.
+//! Compares the rows of a candidate with those of the reference, within the [`Limits`] of its
+//! arithmetic.
 
 use std::fmt;
 
+use dlc_model::backend::{Execution, Processor};
 use dlc_model::compare;
-use dlc_model::compare::{BoxLimits, BoxMatch, Mismatch, Position, Prediction, record_max};
+use dlc_model::compare::{BoxLimits, BoxMatch, Limits, Mismatch, Position, Prediction, record_max};
 use dlc_model::postprocess::{classification, detection, embedding, maps};
 use dlc_rows::Record;
 use dlc_types::model::OutputKind;
@@ -14,21 +15,14 @@ use super::reference::{BoxThresholds, Reference, numbers_in};
 
 /// The number of images that must agree.
 pub(super) const SAMPLE_IMAGES: usize = 8;
-const COSINE_MIN: f64 = 0.995;
 /// The relative error of an embedding. The cosine alone would miss a change of its length.
 const EMBEDDING_ERROR_MAX: f64 = 0.15;
-const PROBABILITY_DIFFERENCE_MAX: f64 = 0.15;
 /// A label may become the best only if it had this share of the best probability. Among many
-/// classes, all probabilities can be too small for [`PROBABILITY_DIFFERENCE_MAX`] to matter.
+/// classes, all probabilities can be too small for [`Limits::probability`] to matter.
 const NEAR_TIE_SHARE_MIN: f32 = 1.0 / 3.0;
 const IOU_MIN: f32 = 0.5;
-/// The share of the sample's boxes that may lack a counterpart, because nearly tied candidates for
-/// one object have swapped.
-const UNMATCHED_SHARE_MAX: f64 = 0.1;
 /// The share of the pixels of a mask or a map that may differ.
 const CHANGED_SHARE_MAX: f64 = 0.02;
-/// The relative error of a raw output, whose meaning is unknown.
-const RAW_ERROR_MAX: f64 = 0.05;
 /// The relative error of the typical single value of a raw output.
 const RAW_MEDIAN_ERROR_MAX: f32 = 0.25;
 /// The changed pixels of the sample's maps, as a share of their foreground. Small objects could
@@ -36,17 +30,19 @@ const RAW_MEDIAN_ERROR_MAX: f32 = 0.25;
 const CHANGED_FOREGROUND_MAX: f64 = 0.5;
 /// Sampling ends after this many empty results, because it postprocesses each image twice.
 const EMPTY_RESULTS_MAX: usize = 1_000;
+/// Sampling for a GPU ends earlier, because the GPU waits while the CPU computes.
+const EMPTY_RESULTS_MAX_FOR_GPU: usize = 32;
 /// The most labels or boxes that are compared per image, which bounds the time for a hostile model.
 const PREDICTIONS_MAX: usize = 1_000;
 
 /// The worst differences among the images that were compared so far. `None` stands for a kind of
 /// result that the rows do not have.
-#[derive(Default)]
 pub(super) struct Sample {
+    execution: Execution,
     images: usize,
-    /// The images that did not count, including those with `empty_results`.
-    unsuitable_images: usize,
+    /// The number of images that did not count, although they are not blank.
     empty_results: usize,
+    has_generated_image: bool,
     cosine_distance: Option<f64>,
     probability: Option<f64>,
     changed_pixels: Option<f64>,
@@ -59,31 +55,73 @@ pub(super) struct Sample {
 }
 
 impl Sample {
+    pub(super) fn new(execution: Execution) -> Sample {
+        Sample {
+            execution,
+            images: 0,
+            empty_results: 0,
+            has_generated_image: false,
+            cosine_distance: None,
+            probability: None,
+            changed_pixels: None,
+            raw_error: None,
+            changed_area: 0.0,
+            foreground_area: 0.0,
+            confident_boxes: BoxMatch::default(),
+            best_candidates: BoxMatch::default(),
+        }
+    }
+
+    fn limits(&self) -> Limits {
+        Limits::of(self.execution.arithmetic)
+    }
+
     /// Returns how many more images must agree.
     pub(super) fn missing(&self) -> usize {
         SAMPLE_IMAGES - self.images
     }
 
-    /// Returns how many images should run in float32 next. Each unsuitable image enlarges the later
-    /// batches, so that a job with few suitable images still uses all cores.
-    pub(super) fn next_batch_size(&self) -> usize {
-        self.missing() + self.unsuitable_images
+    /// Returns how many images the reference should compute next, if it has `found` suitable ones.
+    /// Each empty result enlarges the later batches, so that they still use all cores.
+    pub(super) fn next_batch_size(&self, found: usize) -> usize {
+        let size = self.missing() - found + self.empty_results;
+        size.min(self.empty_results_max() - self.empty_results)
     }
 
-    pub(super) fn record_unsuitable(&mut self, images: usize) {
-        self.unsuitable_images += images;
-    }
-
-    pub(super) fn skip_empty_result(&mut self) {
-        self.empty_results += 1;
+    pub(super) fn record_empty_results(&mut self, count: usize) {
+        self.empty_results += count;
     }
 
     pub(super) fn is_hopeless(&self) -> bool {
-        self.empty_results >= EMPTY_RESULTS_MAX
+        self.empty_results >= self.empty_results_max()
     }
 
-    /// Adds the bfloat16 `row` of one image. Fails if the sample then exceeds a limit.
-    pub(super) fn add(&mut self, reference: &Reference, row: &Outcome) -> Result<(), Mismatch> {
+    fn empty_results_max(&self) -> usize {
+        match self.execution.processor {
+            Processor::Cpu => EMPTY_RESULTS_MAX,
+            Processor::Gpu => EMPTY_RESULTS_MAX_FOR_GPU,
+        }
+    }
+
+    /// Returns `true` once, if no image has been compared by then.
+    pub(super) fn take_need_for_generated_image(&mut self) -> bool {
+        self.images == 0 && !std::mem::replace(&mut self.has_generated_image, true)
+    }
+
+    /// Adds the candidate's `rows` for the `references`. Fails if the sample then exceeds a limit.
+    pub(super) fn add_all(
+        &mut self,
+        references: &[Reference],
+        rows: &[Outcome],
+    ) -> Result<(), Mismatch> {
+        for (reference, row) in references.iter().zip(rows) {
+            self.add(reference, row)?;
+        }
+        // Float32 computes rows before its sample is complete.
+        if self.missing() == 0 || !self.execution.is_half() { self.check_totals() } else { Ok(()) }
+    }
+
+    fn add(&mut self, reference: &Reference, row: &Outcome) -> Result<(), Mismatch> {
         let rows = [row, reference.row()];
         let kind = reference.output().kind;
         match kind {
@@ -98,19 +136,19 @@ impl Sample {
         }
         if embedding::is_included(reference.output()) {
             let [actual, expected] = decode(rows, embedding::of_row)?;
-            let cosine = compare::embedding(&actual, &expected, COSINE_MIN)?;
+            let cosine = compare::embedding(&actual, &expected, self.limits().cosine)?;
             compare::output("embedding", &actual, &expected, EMBEDDING_ERROR_MAX)?;
             record_max(&mut self.cosine_distance, 1.0 - cosine);
         }
         self.images += 1;
-        if self.missing() == 0 { self.check_totals() } else { Ok(()) }
+        Ok(())
     }
 
     /// Checks the limits that apply to the whole sample, because one image may exceed them by
     /// chance.
     fn check_totals(&self) -> Result<(), Mismatch> {
-        self.confident_boxes.allow(UNMATCHED_SHARE_MAX)?;
-        self.decisive_boxes().allow(UNMATCHED_SHARE_MAX)?;
+        self.confident_boxes.allow(self.limits().unmatched_boxes)?;
+        self.decisive_boxes().allow(self.limits().unmatched_boxes)?;
         if self.changed_area > CHANGED_FOREGROUND_MAX * self.foreground_area {
             return Err(Mismatch::Foreground(self.changed_area / self.foreground_area));
         }
@@ -139,10 +177,8 @@ impl Sample {
         for (one, other) in [(&actual, &expected), (&expected, &actual)] {
             let best = &one[..one.len().min(PREDICTIONS_MAX)];
             let all = Vec::from_iter(other.iter().cloned().map(Prediction::from));
-            record_max(
-                &mut self.probability,
-                compare::ranking(best, &all, PROBABILITY_DIFFERENCE_MAX)?,
-            );
+            let difference = compare::ranking(best, &all, self.limits().probability)?;
+            record_max(&mut self.probability, difference);
         }
         let (new_best, _) = &actual[0];
         let (old_best, highest) = &expected[0];
@@ -163,8 +199,11 @@ impl Sample {
         let found = decode(rows, detection::of_row)?;
         let pixels = f64::from(found[0].width) * f64::from(found[0].height);
         let mask_pixels_max = (CHANGED_SHARE_MAX * pixels) as u64;
-        let position = Position::Overlap { iou_min: IOU_MIN, mask_pixels_max };
-        let limits = BoxLimits { confidence: PROBABILITY_DIFFERENCE_MAX, position };
+        let position = match self.limits().box_pixels {
+            Some(pixels) => Position::Pixels(pixels),
+            None => Position::Overlap { iou_min: IOU_MIN, mask_pixels_max },
+        };
+        let limits = BoxLimits { confidence: self.limits().box_confidence, position };
         let [actual, expected] = found.map(|image| {
             Vec::from_iter(image.boxes.into_iter().take(PREDICTIONS_MAX).map(Prediction::from))
         });
@@ -183,7 +222,7 @@ impl Sample {
         for (position, output) in reference.output().outputs.iter().enumerate() {
             let [actual, expected] =
                 records.each_ref().map(|record| numbers_in(record.get(position)));
-            let error = compare_floats(&output.name, &actual, &expected)?;
+            let error = compare_floats(&output.name, actual, expected, self.limits())?;
             record_max(&mut self.raw_error, error);
         }
         Ok(())
@@ -218,7 +257,7 @@ impl fmt::Display for Sample {
     }
 }
 
-/// Decodes the row in bfloat16 and the row in float32.
+/// Decodes the row of the candidate and the row of the reference.
 fn decode<'a, T>(
     rows: [&'a Outcome; 2],
     decode_row: impl Fn(&'a Outcome) -> Result<T, &'a str>,
@@ -229,10 +268,22 @@ fn decode<'a, T>(
 }
 
 /// Compares a raw output of floats, and returns its relative error.
-fn compare_floats(name: &str, actual: &[f32], expected: &[f32]) -> Result<f64, Mismatch> {
-    let overall = compare::output(name, actual, expected, RAW_ERROR_MAX)?;
+fn compare_floats(
+    name: &str,
+    mut actual: Vec<f32>,
+    mut expected: Vec<f32>,
+    limits: Limits,
+) -> Result<f64, Mismatch> {
+    // A model may mean its infinities, as in a mask.
+    for (actual, expected) in actual.iter_mut().zip(&mut expected) {
+        if !actual.is_finite() && (actual == expected || actual.is_nan() && expected.is_nan()) {
+            *actual = 0.0;
+            *expected = 0.0;
+        }
+    }
+    let overall = compare::output(name, &actual, &expected, limits.output_error)?;
     // A few large values, such as coordinates among scores, can hide the loss of all others.
-    let pairs = actual.iter().zip(expected).filter(|(_, expected)| **expected != 0.0);
+    let pairs = actual.iter().zip(&expected).filter(|(_, expected)| **expected != 0.0);
     let error = median(pairs.map(|(actual, expected)| (actual / expected - 1.0).abs()).collect());
     if error > RAW_MEDIAN_ERROR_MAX {
         return Err(Mismatch::Output { name: name.into(), error: error.into() });

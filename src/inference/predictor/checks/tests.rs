@@ -1,16 +1,24 @@
-//! Tests of half precision with fake runners, whose outputs follow from the number of an image.
+//! Tests of the choice among candidates, with fake runners whose outputs follow from the number
+//! of an image.
+
+mod gpu;
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use dlc_image::InputImage;
-use dlc_model::backend::{BackendError, BackendLoader, Bfloat16Obstacle, Placement};
+use dlc_model::backend::{
+    Backend, BackendError, BackendLoader, Backends, GraphForm, Obstacle, Placement,
+    StartedCandidate,
+};
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_model::tensor::{NamedTensors, Tensor};
 use dlc_model::weights::WeightsFile;
+use dlc_os::compute_threads;
 use dlc_sandbox::SandboxError;
-use dlc_types::model::precision::Precision;
+use dlc_types::outcome::Outcome;
 
 use super::*;
 use crate::Predictor;
@@ -61,24 +69,33 @@ impl Backend for FakeRunner {
     }
 }
 
-/// The runners in float32 and in bfloat16, and the measured speedup.
-struct FakeLoader([Arc<FakeRunner>; 2], Option<f64>);
+const BFLOAT16: Execution = Execution { arithmetic: Arithmetic::Bfloat16, ..Execution::REFERENCE };
+
+struct FakeLoader {
+    reference: Arc<FakeRunner>,
+    candidates: Vec<(Execution, Arc<FakeRunner>)>,
+    /// The timing of each candidate in 16 bits.
+    speedup: Option<f64>,
+}
 
 impl BackendLoader for FakeLoader {
     fn load(
         &mut self,
         _: &mut Manifest,
         _: &WeightsFile,
-    ) -> Result<Arc<dyn Backend>, BackendError> {
-        Ok(self.0[0].clone())
-    }
-
-    fn load_bfloat16(
-        &mut self,
-        _: &Manifest,
-        _: &WeightsFile,
-    ) -> Result<Bfloat16Backend, Bfloat16Obstacle> {
-        Ok(Bfloat16Backend { backend: self.0[1].clone(), speedup: self.1 })
+        _: Precision,
+    ) -> Result<Backends, BackendError> {
+        let mut candidates = Vec::new();
+        for (execution, runner) in self.candidates.clone() {
+            runner.is_dead.store(false, Ordering::SeqCst);
+            let speedup = self.speedup.filter(|_| execution.is_half());
+            let timing = speedup.map(|speedup| Timing { speedup, images_per_second: 100.0 });
+            candidates.push(Candidate::new(execution, move || match speedup {
+                Some(speedup @ ..0.5) => Err(Obstacle::NotFaster(execution.arithmetic, speedup)),
+                _ => Ok(StartedCandidate { backend: runner, timing }),
+            }));
+        }
+        Ok(Backends { reference: self.reference.clone(), candidates })
     }
 
     fn has_room_for(&self, _: u64) -> bool {
@@ -93,8 +110,8 @@ impl BackendLoader for FakeLoader {
 struct Finished {
     outcomes: Vec<Outcome>,
     choice: ArithmeticChoice,
-    /// How many images have run in float32, and in bfloat16.
-    images: [usize; 2],
+    /// How many images the reference has computed, and each candidate.
+    images: Vec<usize>,
 }
 
 impl Finished {
@@ -116,6 +133,17 @@ fn run_with_speedup(
     calls: &[Vec<Vec<u8>>],
     speedup: Option<f64>,
 ) -> Finished {
+    let [float32, bfloat16] = functions;
+    run_candidates(task, float32, vec![(BFLOAT16, bfloat16)], calls, speedup)
+}
+
+fn run_candidates(
+    task: &str,
+    reference: Function,
+    candidates: Vec<(Execution, Function)>,
+    calls: &[Vec<Vec<u8>>],
+    speedup: Option<f64>,
+) -> Finished {
     let common = r#"name = "m"
         architecture = "onnx"
         weights = "m.onnx"
@@ -126,18 +154,20 @@ fn run_with_speedup(
     let spec = RowSpec::new(&OutputRequest::default(), &manifest).unwrap();
     let runner =
         |function| Arc::new(FakeRunner { function, images: 0.into(), is_dead: false.into() });
-    let mut loader = FakeLoader(functions.map(runner), speedup);
+    let candidates =
+        candidates.into_iter().map(|(execution, function)| (execution, runner(function)));
+    let mut loader =
+        FakeLoader { reference: runner(reference), candidates: candidates.collect(), speedup };
     let mut predictor =
         Predictor::load(&mut loader, manifest, &crate::tests::weights(b"m"), Precision::Half)
             .unwrap();
     let rows = calls.iter().flat_map(|files| predictor.predict(files, &spec).unwrap());
     let outcomes = rows.map(|row| row.outcome).collect();
     let choice = predictor.choice();
-    Finished {
-        outcomes,
-        choice,
-        images: loader.0.map(|runner| runner.images.load(Ordering::SeqCst)),
-    }
+    let candidates = loader.candidates.iter().map(|(_, runner)| runner);
+    let runners = [&loader.reference].into_iter().chain(candidates);
+    let images = runners.map(|runner| runner.images.load(Ordering::SeqCst)).collect();
+    Finished { outcomes, choice, images }
 }
 
 /// Returns white images whose first pixel is their number. From 251 on, they are blank.
@@ -170,7 +200,7 @@ fn exactly_eight_images_run_twice_however_they_arrive() {
         Vec::from_iter((0..100).map(|number| images(number..number + 1))),
     ] {
         let finished = run(EMBEDDER, [Box::new(exact), Box::new(rounded)], &calls);
-        assert_eq!((finished.images, finished.rows_in_bfloat16()), ([8, 100], 92));
+        assert_eq!((&finished.images[..], finished.rows_in_bfloat16()), (&[8, 100][..], 92));
         let numbers = finished.outcomes.iter().map(|row| embedding::of_row(row).unwrap()[0] as u8);
         assert!(numbers.eq(0..100));
         assert_eq!(finished.choice.arithmetic, Arithmetic::Bfloat16);
@@ -211,9 +241,11 @@ fn a_failure_in_bfloat16_costs_no_row_and_ends_its_use() {
 #[test]
 fn an_image_that_fails_in_both_arithmetics_does_not_end_bfloat16() {
     let functions = [exact, rounded].map(|function| except(function, 20, Some([f32::NAN; 2])));
-    let finished = run(EMBEDDER, functions, &[images(0..8), images(8..50)]);
+    let finished =
+        run(EMBEDDER, functions, &[images(0..8), images(8..18), images(18..22), images(22..50)]);
     assert!(finished.outcomes[20].is_error());
-    assert_eq!((finished.images, finished.rows_in_bfloat16()), ([9, 50], 41));
+    // The whole batch with the image is computed again.
+    assert_eq!((&finished.images[..], finished.rows_in_bfloat16()), (&[12, 50][..], 38));
 }
 
 #[test]

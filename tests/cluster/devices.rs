@@ -92,11 +92,17 @@ fn assert_close_rows(actual: &JobOutput, expected: &JobOutput, difference_max: f
 /// The tests call this for every kind of candidate that the machine has.
 fn check_both_precisions(dir: &Path, configure: impl Fn(&mut Command, &str)) -> JobOutput {
     write_inputs(dir);
-    let on_cpu = run(dir, "cpu", |node| drop(node.args(["--device", "cpu"])));
+    let on_cpu = run(dir, "cpu", |node| {
+        node.args(["--device", "cpu"]);
+    });
     assert!(on_cpu.status.contains("net runs on the CPU: cpu"), "{}", on_cpu.status);
     let full = run(dir, "full", |node| configure(node, "full"));
     assert_same_rows(&full, &on_cpu);
-    assert!(!full.stderr.contains("float16") && !full.stderr.contains("using"), "{}", full.stderr);
+    assert!(
+        !full.stderr.contains("float16") && !full.stderr.contains("using the CPU"),
+        "{}",
+        full.stderr
+    );
     let half = run_in("half", dir, "half", |node| configure(node, "half"));
     assert_close_rows(&half, &on_cpu, 2e-2);
     half
@@ -165,7 +171,7 @@ fn batches_shrink_when_memory_runs_out_and_a_wrong_gpu_is_not_used() {
     let small = simulate("small", small);
     assert_same_rows(&small, &on_cpu);
     assert!(small.status.contains("runs on CUDA, 3 x Simulated GPU ("), "{}", small.status);
-    let wrong = simulate("wrong", SimulatedGpus { factor: 0.5, ..SimulatedGpus::ONE });
+    let wrong = simulate("wrong", SimulatedGpus { count: 2, factor: 0.5, ..SimulatedGpus::ONE });
     assert_same_rows(&wrong, &on_cpu);
     let reason = "using the CPU, because float32 on the GPU changes the rows";
     assert!(wrong.stderr.contains(reason), "{}", wrong.stderr);

@@ -145,7 +145,7 @@ static void *run(void *session, void *options, void *input_names, void **inputs,
         return real_api[CREATE_STATUS](ORT_FAIL, "Failed to allocate memory for requested buffer");
     void *status = real_api[RUN](session, options, input_names, inputs, input_count, output_names,
                                  output_count, outputs);
-    if (FACTOR != 1 && !status) distort(outputs[0]);
+    if (FACTOR != 1 && session_device == GPUS - 1 && !status) distort(outputs[0]);
     double seconds = images * IMAGE_SECONDS / (is_half ? HALF_SPEEDUP : 1.0);
     long nanoseconds = end.tv_nsec + seconds * 1e9;
     end = (struct timespec){end.tv_sec + nanoseconds / 1000000000, nanoseconds % 1000000000};

@@ -37,7 +37,7 @@ pub struct SimulatedGpus {
     pub batch_max: usize,
     /// The number of model runs in a process after which only a single image fits into GPU memory.
     pub roomy_runs: u32,
-    /// The factor applied to the model's first output. Any value but 1 gives wrong results.
+    /// The factor by which the last GPU multiplies the first output. Any value but 1 is wrong.
     pub factor: f32,
 }
 

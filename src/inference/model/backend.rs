@@ -80,6 +80,20 @@ pub trait Backend: Send + Sync {
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError>;
 
+    /// Like [`Backend::run`], on the runner with this `index` among the [`Placement::runners`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`Backend::run`].
+    fn run_on(
+        &self,
+        _index: usize,
+        images: &[InputImage],
+        outputs: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        self.run(images, outputs)
+    }
+
     /// Runs the test image, which the model has passed in its warm-up, on each runner.
     ///
     /// # Errors

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! Sampling ── agrees ──► Accepted
-//!    │                      │ fails in 16 bits where float32 does not
+//!    │                      │ fails where a plainer execution does not
 //!    └── anything else ─────┴──► Rejected, for the rest of the job
 //! ```
 //!
@@ -15,6 +15,7 @@
 //!
 //! Only the reference can blame an image: see [`fallback`].
 
+mod breaks;
 mod fallback;
 mod reference;
 mod sample;
@@ -31,6 +32,7 @@ use dlc_types::failure::{Failure, Fault};
 use dlc_types::model::precision::{Arithmetic, ArithmeticChoice, Precision};
 use parking_lot::Mutex;
 
+use self::breaks::Breaks;
 use self::sample::{SAMPLE_IMAGES, Sample};
 use crate::model::{LoadedModel, PassContext, RowSpec};
 
@@ -46,8 +48,15 @@ pub struct CandidateChecks {
     has_broken_runner: AtomicBool,
 }
 
-/// The candidates of one model, best first, each with its verdict.
-struct Verdicts(Vec<(Execution, Verdict)>);
+/// The candidates of one model, best first.
+struct Verdicts(Vec<Standing>);
+
+/// What a job knows about one candidate.
+struct Standing {
+    execution: Execution,
+    verdict: Verdict,
+    breaks: Breaks,
+}
 
 enum Verdict {
     Sampling(Sample),
@@ -70,7 +79,9 @@ impl Verdict {
             (None, Processor::Cpu) => {
                 format!("using {execution} without timing it (DLC_BFLOAT16=always)")
             }
-            (None, Processor::Gpu) => format!("using {execution}, because float32 does not load"),
+            (None, Processor::Gpu) => {
+                format!("using {execution}, because the GPU has no room for float32 beside it")
+            }
         };
         Verdict::Accepted(format!("{speed}; on {SAMPLE_IMAGES} of your images, {sample}"))
     }
@@ -89,15 +100,17 @@ impl Verdict {
 
 impl Verdicts {
     fn new(candidates: &[Candidate]) -> Verdicts {
-        let unchecked = |Candidate { execution, .. }: &Candidate| {
-            (*execution, Verdict::Sampling(Sample::new(*execution)))
+        let unchecked = |Candidate { execution, .. }: &Candidate| Standing {
+            execution: *execution,
+            verdict: Verdict::Sampling(Sample::new(*execution)),
+            breaks: Breaks::default(),
         };
         Verdicts(candidates.iter().map(unchecked).collect())
     }
 
     /// Returns the execution that computes the next rows.
     fn current(&self) -> Execution {
-        for (execution, verdict) in &self.0 {
+        for Standing { execution, verdict, .. } in &self.0 {
             match verdict {
                 Verdict::Accepted(_) => return *execution,
                 Verdict::Sampling(_) if !execution.is_half() => return *execution,
@@ -109,15 +122,15 @@ impl Verdicts {
 
     /// Returns a line for the user, unless the model runs as expected in float32.
     fn reason(&self) -> Option<String> {
-        let (best, verdict) = self.0.first()?;
+        let Standing { execution: best, verdict, .. } = self.0.first()?;
         let cause = match verdict {
             Verdict::Accepted(line) if best.is_half() => return Some(line.clone()),
             Verdict::Accepted(_) | Verdict::Sampling(_) => return None,
             Verdict::Rejected(cause) => cause,
         };
         let current = self.current();
-        let mut reason = match (best.processor, current.processor, self.0.last()?) {
-            (Processor::Gpu, Processor::Cpu, (_, Verdict::Rejected(last_cause))) => {
+        let mut reason = match (best.processor, current.processor, &self.0.last()?.verdict) {
+            (Processor::Gpu, Processor::Cpu, Verdict::Rejected(last_cause)) => {
                 format!("using the CPU, because {last_cause}")
             }
             _ if best.is_half() => format!("using float32, because {cause}"),

@@ -93,9 +93,18 @@ impl Backend for RunnerPool {
         outputs: &[&str],
     ) -> Result<Vec<NamedTensors>, BackendError> {
         let index = self.acquire();
-        let response = self.runners[index].request(images, outputs);
+        let response = self.run_on(index, images, outputs);
         self.loads.lock()[index].0 -= 1;
         response
+    }
+
+    fn run_on(
+        &self,
+        index: usize,
+        images: &[InputImage],
+        outputs: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        self.runners[index].request(images, outputs)
     }
 
     fn check_health(&self) -> Result<(), BackendError> {

@@ -1,4 +1,4 @@
-//! Starts the runners of one [`Execution`], and times those that compute in 16 bits.
+//! Starts the runners of one [`Execution`], and times those of a candidate.
 //!
 //! A later start takes the timing, or the lack of support, from its [finding](crate::findings).
 //! Whether the rows agree is never remembered, because that depends on a job's images.
@@ -16,7 +16,6 @@ use dlc_model::weights::WeightsFile;
 use dlc_os::compute_threads;
 use dlc_os::memory::available_memory;
 use dlc_types::Digest;
-use dlc_types::model::precision::Arithmetic;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +25,7 @@ use crate::gpu::Gpu;
 use crate::launcher::Launcher;
 use crate::runner::{Runner, RunnerOptions};
 use crate::runner_pool::RunnerPool;
-use crate::timing::{self, SPEEDUP_MIN};
+use crate::timing;
 
 /// The most threads with which a GPU's runner converts its weights and its batches.
 const GPU_RUNNER_THREADS_MAX: usize = 8;
@@ -157,41 +156,27 @@ impl Starter {
         let subject = self.subject(execution, model);
         let timing = match subject.recall() {
             Some(Finding::Unsupported(error)) => return Err(failed(error.into())),
-            Some(Finding::Timed(timing)) if !is_forced => Some(check_speed(execution, timing)?),
+            Some(Finding::Timed(timing)) if !is_forced => Some(timing::check(execution, timing)?),
             _ => None,
         };
         // This runner is optional, so it must not take memory that the job needs.
         if is_on_cpu && !has_memory_for(model.weights.bytes()) {
             return Err(failed(BackendError::ModelOutOfMemory));
         }
-        let (pool, speed) = if !execution.is_half() || is_forced || timing.is_some() {
-            (self.pool(execution, model), Speed::Known(timing))
-        } else if is_on_cpu {
-            (self.pool(execution, model), Speed::AgainstReference)
-        } else {
-            self.pool_with_float32(execution, model)
-        };
+        let pool = self.pool(execution, model);
         if let Err(BackendError::Gpu(error @ (GpuError::Unsupported(_) | GpuError::NoOperators))) =
             &pool
         {
             subject.remember(&Finding::Unsupported(error.clone()));
         }
-        Ok(Launched { execution, pool: pool.map_err(failed)?, speed })
-    }
-
-    /// Starts an `execution` on the GPUs, and at the same time its counterpart in float32.
-    fn pool_with_float32(
-        &self,
-        execution: Execution,
-        model: &ModelFiles,
-    ) -> (Result<Arc<RunnerPool>, BackendError>, Speed) {
-        let counterpart = Execution { arithmetic: Arithmetic::Float32, ..execution };
-        thread::scope(|scope| {
-            let float32 = scope.spawn(|| self.pool(counterpart, model));
-            let pool = self.pool(execution, model);
-            // A model may fit into a GPU only in 16 bits.
-            (pool, join(float32).map_or(Speed::Known(None), Speed::Against))
-        })
+        let pool = pool.map_err(failed)?;
+        let speed = match execution.baseline().filter(|_| !is_forced && timing.is_none()) {
+            None => Speed::Known(timing),
+            Some(Execution::REFERENCE) => Speed::AgainstReference,
+            // The baseline starts second, so that it gets only the memory that is left on the GPU.
+            Some(baseline) => self.pool(baseline, model).map_or(Speed::Known(None), Speed::Against),
+        };
+        Ok(Launched { execution, pool, speed })
     }
 
     /// Runs the test image of the `reference` on a candidate, and times it if that is due.
@@ -203,14 +188,21 @@ impl Starter {
     ) -> Result<StartedCandidate, Obstacle> {
         let failed = |error| Obstacle::LoadFailed(execution.arithmetic, error);
         pool.adopt_health_check(reference).map_err(failed)?;
-        let float32 = match &speed {
+        let baseline = match &speed {
             Speed::Known(timing) => return Ok(StartedCandidate { backend: pool, timing: *timing }),
-            Speed::Against(float32) => float32.first(),
+            Speed::Against(baseline) => baseline.first(),
             Speed::AgainstReference => reference.first(),
         };
-        let timing = timing::measure(float32, pool.first(), &model.manifest).map_err(failed)?;
+        let timing = match timing::measure(baseline, pool.first(), &model.manifest) {
+            Ok(timing) => timing,
+            // A GPU may have no room for both.
+            Err(BackendError::BatchOutOfMemory) if execution.processor == Processor::Gpu => {
+                return Ok(StartedCandidate { backend: pool, timing: None });
+            }
+            Err(error) => return Err(failed(error)),
+        };
         self.subject(execution, model).remember(&Finding::Timed(timing));
-        Ok(StartedCandidate { timing: Some(check_speed(execution, timing)?), backend: pool })
+        Ok(StartedCandidate { timing: Some(timing::check(execution, timing)?), backend: pool })
     }
 
     fn subject(&self, execution: Execution, model: &ModelFiles) -> Subject {
@@ -218,13 +210,6 @@ impl Starter {
         let gpus = self.gpus.as_ref().map(|gpus| (&gpus.description, gpus.driver_version));
         Subject::new("candidate", model.digest, &format!("{options:?} {gpus:?}"))
     }
-}
-
-fn check_speed(execution: Execution, timing: Timing) -> Result<Timing, Obstacle> {
-    if timing.speedup < SPEEDUP_MIN {
-        return Err(Obstacle::NotFaster(execution.arithmetic, timing.speedup));
-    }
-    Ok(timing)
 }
 
 /// Estimates that a model needs three times its file size while its graph is optimized, plus

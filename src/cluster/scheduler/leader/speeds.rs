@@ -24,6 +24,8 @@ struct NodeStats {
     last_assigned: Time,
     /// The number of tiles or boxes that remained to be computed after the node's last task.
     regions_left: u32,
+    /// Whether a GPU has computed the node's last task.
+    is_on_gpu: bool,
     // The next three fields are totals over the node's finished tasks.
     queries: u32,
     elapsed: Duration,
@@ -76,6 +78,7 @@ impl Speeds {
         }
         let stats = self.nodes.entry(node.clone()).or_default();
         stats.regions_left = report.regions_left;
+        stats.is_on_gpu = report.stages.is_on_gpu;
         stats.queries += queries;
         stats.elapsed += elapsed;
         stats.waited = stats.waited.saturating_add(report.waited);
@@ -113,6 +116,12 @@ impl Speeds {
     /// Returns the number of queries in the finished tasks of `node`.
     pub(crate) fn queries(&self, node: &NodeId) -> usize {
         self.nodes.get(node).map_or(0, |stats| stats.queries as usize)
+    }
+
+    /// Returns whether `node` is known to compute this job on its CPU. It may do so although the
+    /// model is loaded on its GPUs, if their rows have disagreed.
+    pub(crate) fn is_on_cpu(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|stats| stats.queries > 0 && !stats.is_on_gpu)
     }
 
     /// Returns the total duration of the finished tasks of `node`.

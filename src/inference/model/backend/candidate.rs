@@ -53,6 +53,15 @@ impl Execution {
     pub fn is_half(&self) -> bool {
         self.arithmetic != Arithmetic::Float32
     }
+
+    /// Returns the next plainer execution on the same processor, against which this one is timed.
+    pub fn baseline(self) -> Option<Execution> {
+        if self.is_half() {
+            return Some(Execution { arithmetic: Arithmetic::Float32, ..self });
+        }
+        let original = Execution { graph: GraphForm::Original, ..self };
+        (self.graph == GraphForm::Rewritten).then_some(original)
+    }
 }
 
 impl fmt::Display for Execution {
@@ -66,10 +75,10 @@ impl fmt::Display for Execution {
     }
 }
 
-/// How fast an execution in 16 bits computes a full batch.
+/// How fast a candidate computes a full batch.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Timing {
-    /// How many times as fast as float32 on the same processor the execution is.
+    /// How many times as fast as the next plainer execution on the same processor it is.
     pub speedup: f64,
     /// The rate of one GPU on pixels that are in its memory, or the rate of one core.
     pub images_per_second: f64,
@@ -80,7 +89,7 @@ pub struct Timing {
 pub struct StartedCandidate {
     /// The interface to the processes.
     pub backend: Arc<dyn Backend>,
-    /// `None` for float32, and if there was no float32 to compare with, or `DLC_BFLOAT16=always`.
+    /// `None` if no plainer execution could be compared with it, or with `DLC_BFLOAT16=always`.
     pub timing: Option<Timing>,
 }
 
@@ -149,7 +158,7 @@ pub enum Obstacle {
     NoAvx512,
     /// The timing has given this speedup, which is too small.
     #[error("{0} is not clearly faster: it is {1:.2} times as fast here")]
-    NotFaster(Arithmetic, f64),
+    NotFaster(Execution, f64),
     /// The runtime is missing, has rejected the model, or has crashed.
     #[error("the model does not load in {0}: {1}")]
     LoadFailed(Arithmetic, BackendError),

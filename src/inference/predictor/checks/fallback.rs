@@ -6,6 +6,7 @@
 //! | in 16 bits | An image gets an error row. | The next candidate computes that image. |
 //! | in float32 | An image fails when it runs alone, or its error row comes from NaN. | The reference computes that image. |
 //! | in float32 | The runner breaks on a batch. | The node restarts it, because the cause may be a kill. |
+//! | in float32 | The restarted runner soon breaks too. | The candidate is rejected, and the next one computes the batch. |
 //!
 //! A candidate in 16 bits is rejected as soon as float32 succeeds where it has failed.
 
@@ -17,8 +18,8 @@ use dlc_model::tensor::Tensor;
 use dlc_types::failure::Fault;
 use dlc_types::outcome::Outcome;
 
-use super::CheckedModel;
 use super::selection::Progress;
+use super::{CheckedModel, Standing};
 use crate::model::BatchError;
 
 type Outcomes = Result<Vec<Outcome>, BatchError>;
@@ -44,7 +45,7 @@ impl CheckedModel<'_> {
                 if candidate.execution.is_half() {
                     self.run_in_16_bits(position, backend, &pending)?
                 } else {
-                    self.run_in_float32(backend, &pending)?
+                    self.run_in_float32(position, backend, &pending)?
                 }
             }
         };
@@ -65,24 +66,46 @@ impl CheckedModel<'_> {
         (outcomes, is_finite)
     }
 
-    fn run_in_float32(&self, backend: &dyn Backend, views: &[Arc<View>]) -> Outcomes {
+    fn run_in_float32(
+        &self,
+        position: usize,
+        backend: &dyn Backend,
+        views: &[Arc<View>],
+    ) -> Outcomes {
         let (result, is_finite) = self.run_once(backend, views);
         let mut outcomes = match result {
             Ok(outcomes) => outcomes,
             Err(_) if self.context.stop.is_raised() => return Err(BatchError::stopped()),
             Err(_) if views.len() == 1 => return self.run_on_reference(views),
             Err(error) if error.failure.fault == Fault::Input => {
-                let singly = views.chunks(1).map(|view| self.run_in_float32(backend, view));
+                let singly =
+                    views.chunks(1).map(|view| self.run_in_float32(position, backend, view));
                 return Ok(singly.collect::<Result<Vec<_>, _>>()?.concat());
             }
-            Err(error) => return Err(error),
+            Err(error) => return self.handle_break(position, views, error),
         };
-        for (position, view) in views.chunks(1).enumerate() {
-            if outcomes[position].is_error() && !is_finite[position] {
-                outcomes[position] = self.run_on_reference(view)?.remove(0);
+        self.with_verdicts(|verdicts| verdicts.0[position].breaks.record_rows(views.len()));
+        for (index, view) in views.chunks(1).enumerate() {
+            if outcomes[index].is_error() && !is_finite[index] {
+                outcomes[index] = self.run_on_reference(view)?.remove(0);
             }
         }
         Ok(outcomes)
+    }
+
+    /// Returns the `error` of a broken runner in float32, so that the node restarts it. If it keeps
+    /// breaking, the next candidate computes `views` instead.
+    fn handle_break(&self, position: usize, views: &[Arc<View>], error: BatchError) -> Outcomes {
+        let candidate = &self.model.backends.candidates[position];
+        let started = candidate.start().expect("a selected candidate has started");
+        let is_rejected = self.with_verdicts(|verdicts| {
+            let Standing { verdict, breaks, .. } = &mut verdicts.0[position];
+            if breaks.record(&started.backend, &error) {
+                verdict.reject(self.failure_of(candidate, &error.failure.reason));
+            }
+            verdict.is_rejected()
+        });
+        if is_rejected { self.run_from(position + 1, views) } else { Err(error) }
     }
 
     fn run_in_16_bits(
@@ -119,7 +142,7 @@ impl CheckedModel<'_> {
             let execution = candidate.execution;
             let rejection = self.failure_of(candidate, reason);
             let cause = format!("{rejection} (earlier rows were computed in {execution})");
-            self.with_verdicts(|verdicts| verdicts.0[position].1.reject(cause));
+            self.with_verdicts(|verdicts| verdicts.0[position].verdict.reject(cause));
         }
         result
     }

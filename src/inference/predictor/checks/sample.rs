@@ -37,6 +37,7 @@ const PREDICTIONS_MAX: usize = 1_000;
 
 /// The worst differences among the images that were compared so far. `None` stands for a kind of
 /// result that the rows do not have.
+#[derive(Clone)]
 pub(super) struct Sample {
     execution: Execution,
     images: usize,

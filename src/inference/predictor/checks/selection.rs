@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use dlc_image::View;
-use dlc_model::backend::{Candidate, Processor, StartedCandidate};
+use dlc_image::{InputImage, View};
+use dlc_model::backend::{Backend, BackendError, Candidate, Placement, Processor};
+use dlc_model::tensor::NamedTensors;
 use dlc_os::compute_threads;
+use dlc_types::failure::Fault;
 use dlc_types::model::OutputKind;
 use dlc_types::outcome::Outcome;
 
 use super::reference::{Reference, is_blank};
 use super::sample::Sample;
-use super::{CheckedModel, Rejection, Verdict, Verdicts};
+use super::{CheckedModel, Rejection, Standing, Verdict, Verdicts};
 use crate::model::BatchError;
 
 /// A batch, and what the reference has computed of it.
@@ -42,6 +44,37 @@ impl Progress<'_> {
     }
 }
 
+/// Why a candidate has not passed its comparison.
+enum SampleError {
+    Rejected(Rejection),
+    Failed(BatchError),
+}
+
+/// The runner with this index, among those of a backend.
+struct OneRunner<'a>(&'a dyn Backend, usize);
+
+impl Backend for OneRunner<'_> {
+    fn run(
+        &self,
+        images: &[InputImage],
+        outputs: &[&str],
+    ) -> Result<Vec<NamedTensors>, BackendError> {
+        self.0.run_on(self.1, images, outputs)
+    }
+
+    fn check_health(&self) -> Result<(), BackendError> {
+        self.0.check_health()
+    }
+
+    fn placement(&self) -> &Placement {
+        self.0.placement()
+    }
+
+    fn has_exited(&self) -> bool {
+        self.0.has_exited()
+    }
+}
+
 impl CheckedModel<'_> {
     /// Returns the position of the best candidate from `first` on that may compute the pending
     /// images, or `None` for the reference.
@@ -52,12 +85,12 @@ impl CheckedModel<'_> {
         progress: &mut Progress,
     ) -> Result<Option<usize>, BatchError> {
         let candidates = self.model.backends.candidates.iter().zip(&mut verdicts.0);
-        for (position, (candidate, (_, verdict))) in candidates.enumerate().skip(first) {
+        for (position, (candidate, standing)) in candidates.enumerate().skip(first) {
             // A small job needs no further candidate, which would take seconds to start.
             if progress.pending().next().is_none() {
                 break;
             }
-            if !verdict.is_rejected() && self.may_compute(candidate, verdict, progress)? {
+            if !standing.verdict.is_rejected() && self.may_compute(candidate, standing, progress)? {
                 return Ok(Some(position));
             }
         }
@@ -67,7 +100,7 @@ impl CheckedModel<'_> {
     fn may_compute(
         &self,
         candidate: &Candidate,
-        verdict: &mut Verdict,
+        Standing { verdict, breaks, .. }: &mut Standing,
         progress: &mut Progress,
     ) -> Result<bool, BatchError> {
         let execution = candidate.execution;
@@ -86,8 +119,16 @@ impl CheckedModel<'_> {
         }
         if let Verdict::Sampling(sample) = verdict {
             self.compute_references(sample, progress)?;
-            match self.extend_sample(candidate, started, sample, &progress.references) {
-                Err(rejection) => verdict.reject(rejection),
+            match self.extend_sample(candidate, &*started.backend, sample, &progress.references) {
+                Err(SampleError::Rejected(rejection)) => verdict.reject(rejection),
+                Err(SampleError::Failed(error)) => {
+                    // A runner in float32 may have been killed, and gets one restart.
+                    let is_broken = !execution.is_half() && error.failure.fault != Fault::Input;
+                    if is_broken && !breaks.record(&started.backend, &error) {
+                        return Err(error);
+                    }
+                    verdict.reject(self.failure_of(candidate, &error.failure.reason));
+                }
                 Ok(()) if sample.missing() == 0 || sample.is_hopeless() => {
                     *verdict = Verdict::accepted(execution, started.timing, sample);
                 }
@@ -144,32 +185,50 @@ impl CheckedModel<'_> {
     fn extend_sample(
         &self,
         candidate: &Candidate,
-        started: &StartedCandidate,
+        backend: &dyn Backend,
         sample: &mut Sample,
         references: &[Reference],
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), SampleError> {
         let execution = candidate.execution;
         let references = &references[..references.len().min(sample.missing())];
-        self.compare(candidate, started, sample, references)?;
+        self.compare_each_runner(candidate, backend, sample, references)?;
         if execution.is_half() {
-            let is_untestable = sample.missing() > 0 && sample.is_hopeless();
-            return if is_untestable { Err(Rejection::Untestable(execution)) } else { Ok(()) };
+            if sample.missing() > 0 && sample.is_hopeless() {
+                return Err(SampleError::Rejected(Rejection::Untestable(execution)));
+            }
+            return Ok(());
         }
         if sample.take_need_for_generated_image() {
             let generated = Reference::of_generated_image(self);
-            self.compare(candidate, started, &mut Sample::new(execution), generated.as_slice())?;
+            let sample = &mut Sample::new(execution);
+            self.compare_each_runner(candidate, backend, sample, generated.as_slice())?;
         }
         Ok(())
+    }
+
+    /// Compares every GPU, because one may be faulty or of another kind. `sample` gets the rows of
+    /// the first.
+    fn compare_each_runner(
+        &self,
+        candidate: &Candidate,
+        backend: &dyn Backend,
+        sample: &mut Sample,
+        references: &[Reference],
+    ) -> Result<(), SampleError> {
+        for index in 1..backend.placement().runners {
+            self.compare(candidate, &OneRunner(backend, index), &mut sample.clone(), references)?;
+        }
+        self.compare(candidate, &OneRunner(backend, 0), sample, references)
     }
 
     /// Runs the images of `references` on the `candidate`, and adds their rows to `sample`.
     fn compare(
         &self,
         candidate: &Candidate,
-        StartedCandidate { backend, .. }: &StartedCandidate,
+        backend: &dyn Backend,
         sample: &mut Sample,
         references: &[Reference],
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), SampleError> {
         if references.is_empty() {
             return Ok(());
         }
@@ -184,18 +243,18 @@ impl CheckedModel<'_> {
         let views = Vec::from_iter((0..size).map(|at| references[image_at(at)].view().clone()));
         let mut rows = Vec::new();
         let mut position = 0;
-        let result = model.run_once(&**backend, &views, spec, context, &mut |_, tensors| {
+        let result = model.run_once(backend, &views, spec, context, &mut |_, tensors| {
             position += 1;
             if image_at(position) > rows.len() {
                 rows.push(references[rows.len()].row_of(model, tensors, context.stop));
             }
         });
-        result.map_err(|error| self.failure_of(candidate, &error.failure.reason))?;
+        result.map_err(SampleError::Failed)?;
         // An interrupted row would look like a disagreement.
         if context.stop.is_raised() {
             return Ok(());
         }
         let disagrees = |mismatch| Rejection::Disagrees(candidate.execution, mismatch);
-        sample.add_all(references, &rows).map_err(disagrees)
+        sample.add_all(references, &rows).map_err(disagrees).map_err(SampleError::Rejected)
     }
 }

@@ -69,6 +69,23 @@ impl Backend for FakeRunner {
     }
 }
 
+/// A runner of one load. It has its own address, as a restarted process has.
+struct Restarted(Arc<FakeRunner>);
+
+impl Backend for Restarted {
+    fn run(&self, images: &[InputImage], _: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
+        self.0.run(images, &[])
+    }
+
+    fn placement(&self) -> &Placement {
+        self.0.placement()
+    }
+
+    fn has_exited(&self) -> bool {
+        self.0.has_exited()
+    }
+}
+
 const BFLOAT16: Execution = Execution { arithmetic: Arithmetic::Bfloat16, ..Execution::REFERENCE };
 
 struct FakeLoader {
@@ -88,10 +105,11 @@ impl BackendLoader for FakeLoader {
         let mut candidates = Vec::new();
         for (execution, runner) in self.candidates.clone() {
             runner.is_dead.store(false, Ordering::SeqCst);
+            let runner = Arc::new(Restarted(runner));
             let speedup = self.speedup.filter(|_| execution.is_half());
             let timing = speedup.map(|speedup| Timing { speedup, images_per_second: 100.0 });
             candidates.push(Candidate::new(execution, move || match speedup {
-                Some(speedup @ ..0.5) => Err(Obstacle::NotFaster(execution.arithmetic, speedup)),
+                Some(speedup @ ..0.5) => Err(Obstacle::NotFaster(execution, speedup)),
                 _ => Ok(StartedCandidate { backend: runner, timing }),
             }));
         }

@@ -274,7 +274,7 @@ fn a_measured_model_loads_without_a_pass() {
     let failing = file(graph(&nodes, &[shape], &inputs, &[value("y", 1, &[7])]));
     assert!(load(input(1, 1), &failing).is_err());
     let load = Load { weights: WeightsFile::from_bytes(&failing).expect("created"), measurements };
-    assert!(CpuModel::start(load, input(1, 1), &any_normalization(&input(1, 1))).is_ok());
+    assert!(CpuModel::start(load, input(1, 1), &any_normalization(&input(1, 1)), None).is_ok());
 }
 
 #[test]

@@ -6,6 +6,8 @@ use dlc_model::tensor::{Elements, Tensor};
 
 const FLOATS: u8 = 0;
 const INTEGERS: u8 = 1;
+/// The most axes of a tensor, as in NumPy. Each image gets a copy of the shape.
+const AXES_MAX: usize = 64;
 
 pub(crate) fn encode(tensors: &[Tensor]) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -38,6 +40,9 @@ pub(super) fn take_tensors(bytes: &mut &[u8], count: usize) -> Option<Vec<Tensor
 
 fn take_tensor(bytes: &mut &[u8]) -> Option<Tensor> {
     let dimensions = take::<usize>(bytes, 1)?[0];
+    if dimensions > AXES_MAX {
+        return None;
+    }
     let shape = take::<usize>(bytes, dimensions)?;
     let length = shape.iter().try_fold(1, |length: usize, size| length.checked_mul(*size))?;
     let elements = match take::<u8>(bytes, 1)?[0] {
@@ -65,6 +70,7 @@ mod tests {
         assert_eq!(decode(&bytes, 2), Some(tensors));
         assert_eq!(decode(&bytes, 1), None);
         assert!((0..bytes.len()).all(|end| decode(&bytes[..end], 2).is_none()));
+        assert_eq!(decode(&encode(&[Tensor::new(vec![1; AXES_MAX + 1], vec![0.0])]), 1), None);
         for overflowing in [&[usize::MAX][..], &[2, 1 << 32, 1 << 32], &[1, 1 << 62]] {
             assert_eq!(decode(cast_slice(overflowing), 1), None);
         }

@@ -52,8 +52,11 @@ impl ActiveJob {
     /// says that no other job is runnable.
     pub(crate) fn task_size(&self, nodes: &Nodes, node: &NodeId, is_alone: bool) -> usize {
         let record = &nodes[node];
-        let parallelism =
-            if self.is_tiled() { 1 } else { record.parallelism_of(&self.settings.model) };
+        let parallelism = match record.gpu_parallelism(&self.settings.model) {
+            _ if self.is_tiled() => 1,
+            Some(images) if !self.speeds.is_on_cpu(node) => images,
+            _ => record.cpu_parallelism(),
+        };
         let query = self.speeds.query_time(node);
         let queries_in_time =
             query.map_or(0, |one| TASK_DURATION_MAX.as_nanos() / one.as_nanos().max(1)) as usize;

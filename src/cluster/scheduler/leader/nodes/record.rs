@@ -76,11 +76,14 @@ impl WorkerRecord {
         on_gpus.fold(status.parallelism.max(1), u16::max).into()
     }
 
-    /// Returns the number of images that the node processes at once with this `model`.
-    pub(crate) fn parallelism_of(&self, model: &ModelKey) -> usize {
-        let Some(status) = self.status() else { return 1 };
-        let on_gpus = status.models.get(model).and_then(|placement| placement.parallelism);
-        on_gpus.unwrap_or(status.parallelism).max(1).into()
+    /// Returns the number of images that the node's CPU processes at once.
+    pub(crate) fn cpu_parallelism(&self) -> usize {
+        self.status().map_or(1, |status| status.parallelism.max(1)).into()
+    }
+
+    /// Returns the number of images that the node's GPUs process at once, if they have `model`.
+    pub(crate) fn gpu_parallelism(&self, model: &ModelKey) -> Option<usize> {
+        Some(self.status()?.models.get(model)?.parallelism?.max(1).into())
     }
 
     /// Returns the maximum task size on this node for a job without a batch size.

@@ -7,6 +7,8 @@ const ORIGINAL: Execution =
 const TUNED: Execution = Execution { graph: GraphForm::Rewritten, ..ORIGINAL };
 const FLOAT16: Execution = Execution { arithmetic: Arithmetic::Float16, ..TUNED };
 
+type Functions = [fn(u8) -> Option<Tensor>; 3];
+
 fn tuned(number: u8) -> Option<Tensor> {
     Some(Tensor::vector(vec![number.into(), 1_002.0]))
 }
@@ -48,11 +50,11 @@ fn the_cpu_computes_eight_images_which_the_gpu_runs_within_a_full_batch() {
 #[test]
 fn a_candidate_that_crashes_is_slower_or_disagrees_costs_no_row() {
     let crash = |_| None;
-    let cases: [([fn(u8) -> Option<Tensor>; 3], f64, [usize; 4], &str); 5] = [
+    let cases: [(Functions, _, _, _); 5] = [
         ([crash, tuned, original], 3.0, [8, 0, 40, 0], "float32, because float16 has failed"),
         ([rounded, tuned, original], 0.4, [8, 0, 40, 0], "float32, because float16 is not clearly"),
         ([wrong, tuned, original], 3.0, [8, 0, 40, 0], "float32, because float16 changes the rows"),
-        ([wrong, crash, original], 3.0, [8, 0, 0, 40], "float32, because float16 changes the rows"),
+        ([wrong, wrong, original], 3.0, [8, 0, 0, 40], "float32, because float16 changes the rows"),
         ([wrong, wrong, wrong], 3.0, [48, 0, 0, 0], "the CPU, because float32 on the GPU changes"),
     ];
     for (functions, speedup, expected, reason) in cases {
@@ -82,6 +84,23 @@ fn an_image_on_which_float32_fails_later_gets_the_row_of_the_cpu() {
         let finished = run_candidates(EMBEDDER, Box::new(exact), candidates, &calls, None);
         assert_eq!(rows(&finished, 0..48), [9, 0, 39, 0]);
         assert!(finished.choice.reasons.is_empty(), "{:?}", finished.choice);
+    }
+}
+
+#[test]
+fn float32_is_restarted_after_a_kill_and_given_up_if_it_keeps_crashing() {
+    for (crashes, has_original_rows) in [(1, false), (usize::MAX, true)] {
+        let calls = AtomicUsize::new(0);
+        let function = move |number| {
+            let has_crashed = number == 0 && calls.fetch_add(1, Ordering::SeqCst) < crashes;
+            tuned(number).filter(|_| !has_crashed)
+        };
+        let candidates: Vec<(_, Function)> =
+            vec![(TUNED, Box::new(function)), (ORIGINAL, Box::new(original))];
+        let calls = [images(0..8), images(8..48)];
+        let finished = run_candidates(EMBEDDER, Box::new(exact), candidates, &calls, None);
+        let [_, _, tuned_rows, original_rows] = rows(&finished, 0..48);
+        assert_eq!((tuned_rows > 0, original_rows > 0), (!has_original_rows, has_original_rows));
     }
 }
 

@@ -248,7 +248,7 @@ fn a_node_does_not_start_without_the_device_that_it_was_given() {
     let cluster = Cluster::without_models(dir);
     let refusal = |device, gpus: Option<SimulatedGpus>| {
         let mut node = cluster.node_command("n1", &["--device", device]);
-        gpus.inspect(|gpus| gpus.attach(&mut node, &dir.join(device)));
+        gpus.inspect(|gpus| gpus.attach(&mut node, &dir.join(device.replace(':', "-"))));
         let output = node.output().unwrap();
         assert!(!output.status.success());
         String::from_utf8(output.stderr).unwrap()

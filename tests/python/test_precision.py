@@ -169,14 +169,15 @@ def test_a_node_says_once_why_it_stays_in_float32(monkeypatch):
     exact = infer(model)[2]
     monkeypatch.delenv("DLC_BFLOAT16")
     check("has no bfloat16 instructions", flags="avx512bw")
+    Path("damaged/lib").mkdir(parents=True)
+    Path("damaged/lib/libonnxruntime_providers_openvino_plugin.so").touch()
+    with monkeypatch.context() as damaged:
+        damaged.setenv("OPENVINO", str(Path("damaged").absolute()))
+        check("cannot load OpenVINO")
     # Either verdict is right, but only together with its figure.
     arithmetic, notices, _ = infer(model, *HALF)
     speedup = float(re.search(r"([\d.]+) times as fast here", notices)[1])
     assert speedup >= 1.2 if arithmetic == "bfloat16" else speedup <= 1.25
-    Path("damaged/lib").mkdir(parents=True)
-    Path("damaged/lib/libonnxruntime_providers_openvino_plugin.so").touch()
-    monkeypatch.setenv("OPENVINO", str(Path("damaged").absolute()))
-    check("cannot load OpenVINO")
 
 
 @needs_openvino

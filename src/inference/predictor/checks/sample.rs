@@ -223,7 +223,7 @@ impl Sample {
         for (position, output) in reference.output().outputs.iter().enumerate() {
             let [actual, expected] =
                 records.each_ref().map(|record| numbers_in(record.get(position)));
-            let error = compare_floats(&output.name, actual, expected, self.limits())?;
+            let error = compare_floats(&output.name, &actual, &expected, self.limits())?;
             record_max(&mut self.raw_error, error);
         }
         Ok(())
@@ -271,20 +271,13 @@ fn decode<'a, T>(
 /// Compares a raw output of floats, and returns its relative error.
 fn compare_floats(
     name: &str,
-    mut actual: Vec<f32>,
-    mut expected: Vec<f32>,
+    actual: &[f32],
+    expected: &[f32],
     limits: Limits,
 ) -> Result<f64, Mismatch> {
-    // A model may mean its infinities, as in a mask.
-    for (actual, expected) in actual.iter_mut().zip(&mut expected) {
-        if !actual.is_finite() && (actual == expected || actual.is_nan() && expected.is_nan()) {
-            *actual = 0.0;
-            *expected = 0.0;
-        }
-    }
-    let overall = compare::output(name, &actual, &expected, limits.output_error)?;
+    let overall = compare::output(name, actual, expected, limits.output_error)?;
     // A few large values, such as coordinates among scores, can hide the loss of all others.
-    let pairs = actual.iter().zip(&expected).filter(|(_, expected)| **expected != 0.0);
+    let pairs = actual.iter().zip(expected).filter(|(_, expected)| **expected != 0.0);
     let error = median(pairs.map(|(actual, expected)| (actual / expected - 1.0).abs()).collect());
     if error > RAW_MEDIAN_ERROR_MAX {
         return Err(Mismatch::Output { name: name.into(), error: error.into() });

@@ -58,6 +58,10 @@ impl Backend for FakeRunner {
         outputs.filter(|_| !self.has_exited()).ok_or(SandboxError::Crashed(libc::SIGSEGV).into())
     }
 
+    fn check_health(&self) -> Result<(), BackendError> {
+        self.run(&[], &[]).map(drop)
+    }
+
     fn placement(&self) -> &Placement {
         static PLACEMENT: Placement =
             Placement { runners: 1, batch_size: 12, is_on_gpu: false, description: String::new() };
@@ -75,6 +79,10 @@ struct Restarted(Arc<FakeRunner>);
 impl Backend for Restarted {
     fn run(&self, images: &[InputImage], _: &[&str]) -> Result<Vec<NamedTensors>, BackendError> {
         self.0.run(images, &[])
+    }
+
+    fn check_health(&self) -> Result<(), BackendError> {
+        self.0.check_health()
     }
 
     fn placement(&self) -> &Placement {

@@ -134,7 +134,7 @@ fn each_arithmetic_has_its_own_limits() {
         (FLOAT16, CLASSIFIER, [0.9, 0.1], [0.875, 0.1], [0.865, 0.1]),
         (FLOAT16, RAW, [1.0, 0.0], [1.04, 0.0], [1.06, 0.0]),
         (TUNED, CLASSIFIER, [0.9, 0.1], [0.885, 0.1], [0.875, 0.1]),
-        (TUNED, RAW, [1.0, f32::INFINITY], [1.004, f32::INFINITY], [1.006, f32::INFINITY]),
+        (TUNED, RAW, [1.0, 0.0], [1.004, 0.0], [1.006, 0.0]),
     ] {
         assert!(is_accepted(execution, task, expected, within), "{execution}: {within:?}");
         assert!(!is_accepted(execution, task, expected, beyond), "{execution}: {beyond:?}");

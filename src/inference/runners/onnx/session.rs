@@ -3,7 +3,6 @@
 //! A *detached* graph is a copy of an ONNX file without its large weights, to which it refers by
 //! their offsets in the original file.
 
-use std::borrow::Borrow;
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
 use std::ptr::{NonNull, null, null_mut};
@@ -251,7 +250,7 @@ pub(crate) enum Arena {
 /// the CPU, several threads may do so at once.
 pub(crate) fn evaluate(
     session: &Session,
-    inputs: &[impl Borrow<DynValue>],
+    inputs: &[DynValue],
     names: &[&str],
     arena: Arena,
 ) -> Result<Vec<Tensor>, BackendError> {
@@ -263,7 +262,7 @@ pub(crate) fn evaluate(
 /// exclusive access, which some execution providers need, but not the CPU provider.
 fn run(
     session: &Session,
-    inputs: &[impl Borrow<DynValue>],
+    inputs: &[DynValue],
     names: &[&str],
     arena: Arena,
 ) -> ort::Result<Vec<DynValue>> {
@@ -274,7 +273,7 @@ fn run(
     let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
     let input_names = input_names.collect::<Result<Vec<_>, _>>()?;
     let input_name_pointers = Vec::from_iter(input_names.iter().map(|name| name.as_ptr()));
-    let input_pointers = Vec::from_iter(inputs.iter().map(|input| input.borrow().ptr()));
+    let input_pointers = Vec::from_iter(inputs.iter().map(|input| input.ptr()));
     let names = names.iter().map(|name| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
     let name_pointers = Vec::from_iter(names.iter().map(|name| name.as_ptr()));
     let mut outputs = vec![null_mut(); names.len()];

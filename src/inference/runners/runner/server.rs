@@ -127,8 +127,7 @@ pub fn serve_model<M: Model>(
             Ok(dlc_types::encode(&(model.readiness(), model.measurements())))
         }
     };
-    // While a GPU computes one request, the images of the next request are converted and
-    // uploaded.
+    // While a GPU computes one request, the images of the next request are converted.
     if options.gpu.is_some() { server.serve_overlapping(work) } else { server.serve(work) }
 }
 

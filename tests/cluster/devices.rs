@@ -258,7 +258,7 @@ fn a_node_does_not_start_without_the_device_that_it_was_given() {
     for (device, gpus, reason) in [
         ("gpu", None, "expected auto, cpu, cuda, webgpu or cuda:N"),
         ("cuda", None, "libonnxruntime_providers_cuda.so"),
-        ("webgpu", None, "libonnxruntime_providers_webgpu.so cannot be found: run `make gpu"),
+        ("webgpu", None, "cannot be found: run `make gpu-libraries PROVIDERS=webgpu`"),
         ("cuda:1", Some(SimulatedGpus::ONE), "GPU 1 does not exist, because 1 are visible"),
         ("cuda", Some(old_driver), "supports only CUDA 12.4: install driver 580"),
         ("cuda:0", Some(old_gpu), "has compute capability 7.0, for which"),

@@ -29,7 +29,7 @@ VARIABLE_SIDE = 224
 TIMM_MODELS = ["vit_tiny_patch16_224", "swin_tiny_patch4_window7_224", "efficientnet_b0"]
 # For the graphs whose names match: how many attentions stay unfused, because they have a mask, a
 # bias or another layout. Every other softmax that feeds a product must be fused.
-UNFUSED_ATTENTIONS = {"detr-resnet|table-transformer": 12, "swin": 12, "siglip": 1, "opset-14": 12}
+UNFUSED_ATTENTIONS = {"detr-resnet|swin|opset-14": 12, "table-transformer": 18, "siglip": 1}
 # Operators that would overflow or underflow in a normalization in float16.
 WIDE_OPERATORS = {"BatchNormalization", "InstanceNormalization", "Pow", "Sqrt", "ReduceL2"}
 FUSED_NORMALIZATIONS = {"LayerNormalization", "SkipLayerNormalization"}
@@ -89,7 +89,10 @@ def graphs(work: Path, is_selected: Any) -> Iterator[tuple[str, Path]]:
         torch.onnx.export(network, example, path, dynamo=False, opset_version=14)
         yield "vit-opset-14", path
     if is_selected("yolo11n"):
-        yield "yolo11n", Path(YOLO("yolo11n.yaml").export(format="onnx", imgsz=320))
+        detector = YOLO("yolo11n.yaml")
+        # Without statistics for its normalizations, the activations vanish, and any graph agrees.
+        torch.optim.swa_utils.update_bn([torch.randn(4, 3, 320, 320)], detector.model)
+        yield "yolo11n", Path(detector.export(format="onnx", imgsz=320))
 
 
 def run(path: Path) -> list[Any]:

@@ -43,15 +43,20 @@ impl FromStr for Device {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum GpuError {
     /// This driver is not installed.
-    #[error("{0} is missing: install it")]
+    #[error("{0} is missing: install it, or pass `--device cpu`")]
     NoDriver(String),
-    /// These libraries are not installed.
+    /// Some libraries are not installed.
     #[error(
-        "{} cannot be found: run `make gpu-libraries` (with the wheel: `python -m dlc.fetch cuda \
-         webgpu`), or set DLC_GPU_LIBRARIES to its result",
-        .0.join(", ")
+        "{} cannot be found: run `make gpu-libraries PROVIDERS={provider}` (with the wheel: \
+         `python -m dlc.fetch {provider}`), or set DLC_GPU_LIBRARIES to its result",
+        .names.join(", ")
     )]
-    NoLibraries(Vec<String>),
+    NoLibraries {
+        /// The provider that needs them, as the download names it.
+        provider: String,
+        /// The names of their files.
+        names: Vec<String>,
+    },
     /// Both the driver and some libraries are missing.
     #[error("{0}. Also, {1}")]
     Both(Box<GpuError>, Box<GpuError>),
@@ -103,14 +108,20 @@ pub enum GpuError {
 }
 
 impl GpuError {
-    /// Reports the `driver` and the `libraries` that are missing, if any.
+    /// Reports the `driver` and the `libraries` that a `provider` lacks, if any.
     ///
     /// # Errors
     ///
     /// Fails if `driver` is `Some`, or if `libraries` is not empty.
-    pub fn check_installed(driver: Option<String>, libraries: Vec<String>) -> Result<(), GpuError> {
-        let libraries = Some(libraries).filter(|names| !names.is_empty());
-        match (driver.map(GpuError::NoDriver), libraries.map(GpuError::NoLibraries)) {
+    pub fn check_installed(
+        provider: &str,
+        driver: Option<String>,
+        libraries: Vec<String>,
+    ) -> Result<(), GpuError> {
+        let libraries = Some(libraries)
+            .filter(|names| !names.is_empty())
+            .map(|names| GpuError::NoLibraries { provider: provider.into(), names });
+        match (driver.map(GpuError::NoDriver), libraries) {
             (None, None) => Ok(()),
             (Some(error), None) | (None, Some(error)) => Err(error),
             (Some(driver), Some(libraries)) => Err(GpuError::Both(driver.into(), libraries.into())),

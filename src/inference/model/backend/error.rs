@@ -79,7 +79,10 @@ pub enum BackendError {
     #[error(transparent)]
     Gpu(#[from] GpuError),
     /// The model works on the CPU, but not on a GPU that the node was told to use.
-    #[error("{0}. It works on the CPU: start the node with `--device auto` or `--device cpu`")]
+    #[error(
+        "it fails on the GPU: {0}. It works on the CPU: give `infer` or `node` the option \
+         `--device auto` or `--device cpu`"
+    )]
     OnGpu(Box<BackendError>),
     /// The sandbox failed.
     #[error(transparent)]

@@ -21,11 +21,16 @@ impl Breaks {
     /// Records that `backend` has broken with this `error`. Returns whether to give the candidate
     /// up, instead of having the node restart it.
     pub(super) fn record(&mut self, backend: &Arc<dyn Backend>, error: &BatchError) -> bool {
-        let backend = Arc::downgrade(backend);
-        let is_second = self.last.as_ref().is_some_and(|last| !last.ptr_eq(&backend));
-        *self = Breaks { last: Some(backend), rows_since: 0 };
+        let is_second =
+            self.last.as_ref().is_some_and(|last| !last.ptr_eq(&Arc::downgrade(backend)));
+        self.excuse(backend);
         // A time limit is too expensive to be repeated.
         is_second || error.is_timeout
+    }
+
+    /// Records that `backend` has broken, so that other batches which find it broken do not count.
+    pub(super) fn excuse(&mut self, backend: &Arc<dyn Backend>) {
+        *self = Breaks { last: Some(Arc::downgrade(backend)), rows_since: 0 };
     }
 
     pub(super) fn record_rows(&mut self, count: usize) {

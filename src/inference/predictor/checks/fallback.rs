@@ -6,7 +6,7 @@
 //! | in 16 bits | An image gets an error row. | The next candidate computes that image. |
 //! | in float32 | An image fails when it runs alone, or its error row comes from NaN. | The reference computes that image. |
 //! | in float32 | The runner breaks on a batch. | The node restarts it, because the cause may be a kill. |
-//! | in float32 | The restarted runner soon breaks too. | The candidate is rejected, and the next one computes the batch. |
+//! | in float32 | The restarted runner soon breaks on a batch too. | The candidate is rejected, and the next one computes the batch. |
 //!
 //! A candidate in 16 bits is rejected as soon as float32 succeeds where it has failed.
 
@@ -41,9 +41,9 @@ impl CheckedModel<'_> {
             None => self.run_on_reference(&pending)?,
             Some(position) => {
                 let candidate = &self.model.backends.candidates[position];
-                let backend = candidate.backend().expect("a selected candidate has started");
+                let backend = &candidate.start().expect("a selected candidate has started").backend;
                 if candidate.execution.is_half() {
-                    self.run_in_16_bits(position, backend, &pending)?
+                    self.run_in_16_bits(position, &**backend, &pending)?
                 } else {
                     self.run_in_float32(position, backend, &pending)?
                 }
@@ -69,20 +69,25 @@ impl CheckedModel<'_> {
     fn run_in_float32(
         &self,
         position: usize,
-        backend: &dyn Backend,
+        backend: &Arc<dyn Backend>,
         views: &[Arc<View>],
     ) -> Outcomes {
-        let (result, is_finite) = self.run_once(backend, views);
+        let (result, is_finite) = self.run_once(&**backend, views);
         let mut outcomes = match result {
             Ok(outcomes) => outcomes,
             Err(_) if self.context.stop.is_raised() => return Err(BatchError::stopped()),
-            Err(_) if views.len() == 1 => return self.run_on_reference(views),
+            Err(_) if views.len() == 1 => {
+                if backend.has_exited() {
+                    self.with_verdicts(|verdicts| verdicts.0[position].breaks.excuse(backend));
+                }
+                return self.run_on_reference(views);
+            }
             Err(error) if error.failure.fault == Fault::Input => {
                 let singly =
                     views.chunks(1).map(|view| self.run_in_float32(position, backend, view));
                 return Ok(singly.collect::<Result<Vec<_>, _>>()?.concat());
             }
-            Err(error) => return self.handle_break(position, views, error),
+            Err(error) => return self.handle_break(position, backend, views, error),
         };
         self.with_verdicts(|verdicts| verdicts.0[position].breaks.record_rows(views.len()));
         for (index, view) in views.chunks(1).enumerate() {
@@ -95,12 +100,17 @@ impl CheckedModel<'_> {
 
     /// Returns the `error` of a broken runner in float32, so that the node restarts it. If it keeps
     /// breaking, the next candidate computes `views` instead.
-    fn handle_break(&self, position: usize, views: &[Arc<View>], error: BatchError) -> Outcomes {
+    fn handle_break(
+        &self,
+        position: usize,
+        backend: &Arc<dyn Backend>,
+        views: &[Arc<View>],
+        error: BatchError,
+    ) -> Outcomes {
         let candidate = &self.model.backends.candidates[position];
-        let started = candidate.start().expect("a selected candidate has started");
         let is_rejected = self.with_verdicts(|verdicts| {
             let Standing { verdict, breaks, .. } = &mut verdicts.0[position];
-            if breaks.record(&started.backend, &error) {
+            if breaks.record(backend, &error) {
                 verdict.reject(self.failure_of(candidate, &error.failure.reason));
             }
             verdict.is_rejected()

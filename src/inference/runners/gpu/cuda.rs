@@ -48,9 +48,12 @@ pub(crate) fn preload() -> Result<(), GpuError> {
             libraries.push(name.to_string());
         }
     }
-    let driver =
-        if load_library(DRIVER) { None } else { Some(format!("NVIDIA's driver ({DRIVER})")) };
-    GpuError::check_installed(driver, libraries)
+    let driver = if load_library(DRIVER) {
+        None
+    } else {
+        Some(format!("NVIDIA's driver 580 or newer ({DRIVER})"))
+    };
+    GpuError::check_installed("cuda", driver, libraries)
 }
 
 /// Initializes the driver, which must be installed, and returns the visible GPUs.

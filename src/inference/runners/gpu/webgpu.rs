@@ -36,7 +36,7 @@ pub(crate) fn preload() -> Result<(), GpuError> {
     };
     let has_plugin = find_library(PLUGIN).is_some_and(load_library);
     let missing_libraries = if has_plugin { Vec::new() } else { vec![PLUGIN.into()] };
-    GpuError::check_installed(missing_driver, missing_libraries)
+    GpuError::check_installed("webgpu", missing_driver, missing_libraries)
 }
 
 /// Returns the library that the manifest of a driver names.

@@ -1,4 +1,4 @@
-"""`--precision half` with the real runtimes. `predictor/precision/tests.rs` tests the limits.
+"""`--precision half` with the real runtimes. `predictor/checks/tests.rs` tests the limits.
 
 libtorch emulates bfloat16 on any processor. OpenVINO needs AVX-512, and otherwise computes in
 float32. So these tests show dlc a `/proc/cpuinfo` of their own, to test the plugin's sandbox and
@@ -165,6 +165,8 @@ def test_a_node_says_once_why_it_stays_in_float32(monkeypatch):
         arithmetic, notices, rows = infer(model, *HALF, "--batch-size", "2", flags=flags)
         assert (arithmetic, notices.count(reason), rows) == ("float32", 1, exact), notices
 
+    # The user's cache may remember a timing of this model.
+    monkeypatch.setenv("XDG_CACHE_HOME", os.path.abspath("cache"))
     model = write_model(PLAIN)
     exact = infer(model)[2]
     monkeypatch.delenv("DLC_BFLOAT16")

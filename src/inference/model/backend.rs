@@ -41,7 +41,7 @@ pub trait BackendLoader: Send {
     ) -> Result<Backends, BackendError>;
 
     /// Returns whether a model whose weights file has this size is certain to fit in memory,
-    /// and in that of the GPUs.
+    /// and in the memory of the GPUs.
     fn has_room_for(&self, weights_bytes: u64) -> bool;
 
     /// Returns the number of images that this machine's CPU processes in parallel.

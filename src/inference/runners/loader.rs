@@ -184,7 +184,8 @@ impl BackendLoader for ModelLoader {
         let first = proposals.next_if(|(execution, _)| execution.processor == Processor::Gpu);
         let first = first.map(|(execution, _)| execution);
         let (reference, launched) = std::thread::scope(|scope| {
-            let (starter, model) = (&self.0, &model);
+            let starter = &self.0;
+            let model = &model;
             let launch = |execution| scope.spawn(move || starter.launch(execution, model));
             let launching = first.map(launch);
             (self.start_reference(model, manifest), launching.map(join))

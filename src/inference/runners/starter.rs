@@ -1,4 +1,4 @@
-//! Starts the runners of one [`Execution`], and times those of a candidate.
+//! Starts the runners of one [`Execution`], and times the runners of a candidate.
 //!
 //! A later start takes the timing, or the lack of support, from its [finding](crate::findings).
 //! Whether the rows agree is never remembered, because that depends on a job's images.
@@ -144,7 +144,7 @@ impl Starter {
         Ok(RunnerPool::on_gpus(runners?, &gpus.description))
     }
 
-    /// Starts the runners of a candidate, and those with which it must be timed.
+    /// Starts the runners of a candidate, and the runners of its baseline if it must be timed.
     pub(crate) fn launch(
         &self,
         execution: Execution,

@@ -1,4 +1,4 @@
-//! Compares the speed of a candidate with that of its baseline on the same processor.
+//! Compares a candidate's speed with its baseline's speed on the same processor.
 
 use std::time::Duration;
 

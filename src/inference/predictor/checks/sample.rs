@@ -1,4 +1,4 @@
-//! Compares the rows of a candidate with those of the reference, within the [`Limits`] of its
+//! Compares a candidate's rows with the reference's rows, within the [`Limits`] of the candidate's
 //! arithmetic.
 
 use std::fmt;

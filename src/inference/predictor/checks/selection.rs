@@ -37,7 +37,7 @@ impl Progress<'_> {
         self.pending().map(|position| self.views[position].clone()).collect()
     }
 
-    /// Returns the outcomes of all images, given those of the [pending](Progress::pending_views).
+    /// Returns the outcomes of all images. `rest` has the outcomes of the pending images.
     pub(super) fn complete(self, rest: Vec<Outcome>) -> Vec<Outcome> {
         let mut rest = rest.into_iter();
         self.outcomes.into_iter().filter_map(|outcome| outcome.or_else(|| rest.next())).collect()
@@ -50,7 +50,7 @@ enum SampleError {
     Failed(BatchError),
 }
 
-/// The runner with this index, among those of a backend.
+/// One runner of a backend, chosen by its index.
 struct OneRunner<'a>(&'a dyn Backend, usize);
 
 impl Backend for OneRunner<'_> {

@@ -2,8 +2,8 @@
 //! the matrix of scores to memory.
 //!
 //! The fused operator takes `[batch, tokens, heads · size]`, so this step merges the heads of its
-//! inputs, and splits those of its output. That usually undoes what the graph has just done, and
-//! ONNX Runtime removes such pairs of transpositions.
+//! inputs, and splits the heads of its output. That usually undoes what the graph has just done,
+//! and ONNX Runtime removes such pairs of transpositions.
 //!
 //! Attention with a mask or a bias stays as it is, unless the mask is provably zero.
 

@@ -126,7 +126,7 @@ impl<'a> Constant<'a> {
         fits.then(|| Constant { element_type: data_type::FLOAT16, shape, data: data.into() })
     }
 
-    /// Encodes all fields of the `TensorProto` but those of its data.
+    /// Encodes all fields of the `TensorProto` except the fields that hold its data.
     pub(super) fn encode_header(&self, name: &str) -> Vec<u8> {
         let mut tensor = field(tensor_proto::NAME, name.as_bytes());
         for size in &self.shape {

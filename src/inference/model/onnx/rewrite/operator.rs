@@ -77,7 +77,7 @@ impl Operator {
         [(self.input(0), self.input(1)), (self.input(1), self.input(0))]
     }
 
-    /// Iterates over the values that the operator needs, including those of its subgraphs.
+    /// Iterates over the values that the operator needs, including the values that its subgraphs need.
     pub(super) fn reads(&self) -> impl Iterator<Item = &String> {
         self.inputs.iter().chain(&self.captured).filter(|name| !name.is_empty())
     }

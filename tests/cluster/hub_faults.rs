@@ -171,7 +171,7 @@ fn without_the_hub_only_a_complete_copy_in_the_cache_of_transformers_runs() {
 }
 
 /// Since version 1.32, `huggingface_hub` keeps a large file in a store that all repositories share.
-/// Its name there has 64 digits, but is not its SHA-256 digest.
+/// In that store, the file's name has 64 digits, but is not the file's SHA-256 digest.
 #[test]
 fn a_cached_file_is_checked_by_the_name_of_its_repositorys_blob() {
     let home = tempfile::tempdir().unwrap();

@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use dlc_image::InputImage;
 use dlc_model::backend::{BackendError, GpuError, GraphForm};
+use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::{self, FloatType, GraphInfo, RewrittenGraph};
 use dlc_model::tensor::Tensor;
 use dlc_model::weights::MappedWeights;
 use dlc_sandbox::{SandboxError, TimeLimit, limit_resident_memory};
 use dlc_types::model::precision::Arithmetic;
 use ort::session::Session;
+use ort::value::Outlet;
 use parking_lot::Mutex;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 
@@ -29,6 +31,8 @@ use crate::test_image::test_image;
 const TIME_FACTOR: u32 = 8;
 /// Added to every time limit, for compiling kernels and for other users of the GPU.
 const TIME_SLACK: Duration = Duration::from_secs(120);
+/// The longest batch on a GPU of unknown speed, unless a single image takes longer.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) struct GpuModel {
     signature: Signature,
@@ -77,8 +81,20 @@ impl GpuModel {
             batch_size,
             time_limit,
         };
+        // The planner knows the size of a CUDA device, whereas WebGPU may even be software.
+        if gpu.provider == Provider::WebGpu && model.signature.fixed_batch.is_none() {
+            model.batch_size = batch_size.min(images_in_time(model.time_one_image(input)?));
+        }
         model.find_batch_size(&graph, options)?;
         Ok(model)
+    }
+
+    fn time_one_image(&self, input: &InputSpec) -> Result<Duration, BackendError> {
+        let names = Vec::from_iter(self.session.outputs().iter().map(Outlet::name));
+        let image = [test_image(input)];
+        // The first run compiles the kernels.
+        self.compute(&image, 1, &names)?;
+        Ok(self.compute(&image, 1, &names)?.1)
     }
 
     /// Lowers the batch size if the GPU has no room for it, or if the graph cannot take batches.
@@ -146,6 +162,12 @@ impl GpuModel {
     }
 }
 
+/// Returns the largest power of two of images that take at most [`BATCH_TIME_MAX`], and at least 1.
+fn images_in_time(one_image: Duration) -> usize {
+    let images = BATCH_TIME_MAX.div_duration_f64(one_image) as usize;
+    1 << images.max(1).ilog2()
+}
+
 /// Creates the session for the graph that `options` ask for.
 fn start_session(
     file: &[u8],
@@ -208,5 +230,16 @@ impl Model for GpuModel {
 
     fn readiness(&self) -> Readiness {
         Readiness { round_images: self.batch_size, operators: Some(self.operators) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_gpu_gets_small_batches_and_a_slow_launch_does_not() {
+        let sizes = [2_500, 300, 15].map(|time| images_in_time(Duration::from_millis(time)));
+        assert_eq!(sizes, [1, 2, 64]);
     }
 }

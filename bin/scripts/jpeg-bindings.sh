@@ -14,7 +14,8 @@ cd "$(dirname "$0")/../.."
 
 OUTPUT=src/data/image/jpeg/bindings.rs
 FUNCTIONS='jpeg_(std_error|CreateDecompress|mem_src|read_header|has_multiple_scans'
-FUNCTIONS+='|calc_output_dimensions|start_decompress|read_scanlines|crop_scanline|destroy_decompress)'
+FUNCTIONS+='|calc_output_dimensions|start_decompress|destroy_decompress'
+FUNCTIONS+='|read_scanlines|skip_scanlines|crop_scanline)'
 CONSTANTS='JPEG_(LIB_VERSION|APP0)|JMSG_LENGTH_MAX|JDCT_IFAST'
 CONSTANTS+='|JCS_(GRAYSCALE|RGB|YCbCr|CMYK|YCCK|EXT_RGBX)'
 CONSTANTS+='|JWRN_(JPEG_EOF|HIT_MARKER|HUFF_BAD_CODE|ARITH_BAD_CODE|MUST_RESYNC)'

@@ -74,9 +74,8 @@ pub(crate) fn suits(image: &DecodedImage, input: &InputSpec) -> bool {
 }
 
 /// Decodes a JPEG in its stored orientation. `inputs` describe the models that will get the image.
-/// The first one determines the [`JpegSettings`]. Pixels to the left of, to the right of and below
-/// the crops of all models with those settings may be left black. Without `inputs`, the whole image
-/// is decoded at full size.
+/// The first one determines the [`JpegSettings`]. Pixels outside the crops of all models with
+/// those settings may be left black. Without `inputs`, the whole image is decoded at full size.
 ///
 /// If the library rejects the file, this unwinds with an [`ImageError`] as the payload.
 pub(crate) fn decode(
@@ -102,7 +101,7 @@ pub(crate) fn decode(
     let region =
         settings.and_then(|settings| region_needed(inputs, settings, upright_size, orientation));
     let [columns, rows] = region.unwrap_or([0..size.0, 0..size.1]);
-    let pixels = decoder.read_region(columns, rows.end)?;
+    let pixels = decoder.read_region(columns, rows)?;
     let image = match decoder.state().out_color_space {
         JCS_CMYK => from_pixels(3, size, cmyk_to_rgb(&pixels)),
         _ => from_pixels(decoder.state().output_components as u8, size, pixels),
@@ -238,9 +237,16 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Decodes these `columns` of the first `rows` rows, and leaves most of the rest black. Must
-    /// follow [`Self::configure`].
-    fn read_region(&mut self, columns: Range<u32>, rows: u32) -> Result<Vec<u8>, ImageError> {
+    /// Decodes these `columns` of these `rows`, and leaves most of the rest black. Must follow
+    /// [`Self::configure`].
+    ///
+    /// All other blocks are only entropy-decoded. That cannot stop at the region's end, because
+    /// damage within the region often shows only when the data ends too early.
+    fn read_region(
+        &mut self,
+        columns: Range<u32>,
+        rows: Range<u32>,
+    ) -> Result<Vec<u8>, ImageError> {
         // SAFETY: the header has been read.
         unsafe { self.library.jpeg_start_decompress(self.as_ptr()) };
         // That call reads all scans of a multi-scan file, so an end of file means that some may be
@@ -261,8 +267,15 @@ impl<'a> Decoder<'a> {
         let [left, decoded] = [first, width].map(|pixels| pixels as usize * pixel_bytes);
         // To save time, only the bytes that libjpeg does not write are zeroed.
         let mut pixels = Vec::<u8>::with_capacity(row_length * height as usize);
-        for row in 0..rows.min(height) as usize {
-            pixels.resize(row * row_length + left, 0);
+        // libjpeg would return without decoding anything, if it were told to skip the last row too.
+        let last_row = height - 1;
+        for row in (rows.start..rows.end.min(last_row)).chain([last_row]) {
+            let skipped = row - self.state().output_scanline;
+            if skipped > 0 {
+                // SAFETY: decompression has started, and the image has these rows.
+                unsafe { self.library.jpeg_skip_scanlines(self.as_ptr(), skipped) };
+            }
+            pixels.resize(row as usize * row_length + left, 0);
             let mut start = pixels.spare_capacity_mut()[..decoded].as_mut_ptr().cast();
             // SAFETY: there is room for one cropped scanline, all of which is written if it is
             // read.

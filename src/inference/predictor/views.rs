@@ -67,7 +67,7 @@ pub(crate) fn decode(
     let file = convert(file)?;
     let inputs = Vec::from_iter(spec.views.iter().map(|view| &view.input));
     match dlc_image::prepare_all(&file, &inputs) {
-        // A truncated or huge file may suit some of the models, and the error must name the others.
+        // A huge file may suit some of the models, and the error must name the others.
         Err(_) if spec.views.len() > 1 || spec.is_tiled => {
             decode_separately(spec, |input| Ok(dlc_image::prepare(&file, input)?))
         }

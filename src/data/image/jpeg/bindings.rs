@@ -601,6 +601,8 @@ pub struct Libjpeg {
         scanlines: JSAMPARRAY,
         max_lines: JDIMENSION,
     ) -> JDIMENSION,
+    pub jpeg_skip_scanlines:
+        unsafe extern "C-unwind" fn(cinfo: j_decompress_ptr, num_lines: JDIMENSION) -> JDIMENSION,
     pub jpeg_crop_scanline: unsafe extern "C-unwind" fn(
         cinfo: j_decompress_ptr,
         xoffset: *mut JDIMENSION,
@@ -630,6 +632,7 @@ impl Libjpeg {
         let jpeg_read_header = __library.get(b"jpeg_read_header\0").map(|sym| *sym)?;
         let jpeg_start_decompress = __library.get(b"jpeg_start_decompress\0").map(|sym| *sym)?;
         let jpeg_read_scanlines = __library.get(b"jpeg_read_scanlines\0").map(|sym| *sym)?;
+        let jpeg_skip_scanlines = __library.get(b"jpeg_skip_scanlines\0").map(|sym| *sym)?;
         let jpeg_crop_scanline = __library.get(b"jpeg_crop_scanline\0").map(|sym| *sym)?;
         let jpeg_has_multiple_scans =
             __library.get(b"jpeg_has_multiple_scans\0").map(|sym| *sym)?;
@@ -644,6 +647,7 @@ impl Libjpeg {
             jpeg_read_header,
             jpeg_start_decompress,
             jpeg_read_scanlines,
+            jpeg_skip_scanlines,
             jpeg_crop_scanline,
             jpeg_has_multiple_scans,
             jpeg_calc_output_dimensions,
@@ -688,6 +692,13 @@ impl Libjpeg {
         max_lines: JDIMENSION,
     ) -> JDIMENSION {
         (self.jpeg_read_scanlines)(cinfo, scanlines, max_lines)
+    }
+    pub unsafe fn jpeg_skip_scanlines(
+        &self,
+        cinfo: j_decompress_ptr,
+        num_lines: JDIMENSION,
+    ) -> JDIMENSION {
+        (self.jpeg_skip_scanlines)(cinfo, num_lines)
     }
     pub unsafe fn jpeg_crop_scanline(
         &self,

@@ -268,17 +268,39 @@ fn any_valid_steps_give_the_planned_tensor_or_an_error() {
 
 #[test]
 #[ignore = "needs downloads"]
-fn rows_below_the_crop_are_not_decoded() {
-    for (orientation, filter) in
-        [(1, Filter::Bilinear), (1, Filter::Lanczos), (6, Filter::Bilinear)]
-    {
+fn damage_outside_the_crop_is_noticed() {
+    for orientation in [1, 3, 6] {
         // The crop ends at 75 % of the height.
         let whole = jpeg_with_orientation(&textured(300, 600).into(), orientation);
-        let truncated = &whole[..whole.len() * 85 / 100];
-        assert_eq!(decode(truncated), Err(ImageError::Truncated("JPEG")));
-        let mut input = cropped(3, 64, 64, 64);
-        input.filter = filter;
-        assert_eq!(preprocess_image(truncated, &input), preprocess_image(&whole, &input));
+        let truncated = &whole[..whole.len() * 99 / 100];
+        let result = preprocess_image(truncated, &cropped(3, 64, 64, 64));
+        assert_eq!(result, Err(ImageError::Truncated("JPEG")));
+    }
+}
+
+#[test]
+#[ignore = "needs downloads"]
+fn skipping_the_blocks_outside_the_crop_changes_no_pixel() {
+    use jpeg_encoder::SamplingFactor::{F_1_1, F_1_2, F_2_1, F_2_2, F_4_1};
+    let mut rng = dlc_types::Rng::new(7);
+    for case in 0..600 {
+        let [width, height] = [(); 2].map(|()| 9 + rng.below(400) as u32);
+        let pixels = Vec::from_iter((0..3 * width * height).map(|_| rng.below(256) as u8));
+        let mut file = Vec::new();
+        let mut encoder = jpeg_encoder::Encoder::new(&mut file, 90);
+        encoder.set_sampling_factor([F_1_1, F_1_2, F_2_1, F_2_2, F_4_1][case % 5]);
+        encoder.set_progressive(case % 7 == 0);
+        encoder.set_restart_interval([0, 0, 5][case % 3]);
+        encoder.encode(&pixels, width as u16, height as u16, jpeg_encoder::ColorType::Rgb).unwrap();
+        let resize = 8 + rng.below(90) as u32;
+        let side = 1 + rng.below(resize.into()) as u32;
+        let crop = InputSpec { is_full_decode: case % 2 == 0, ..cropped(3, side, side, resize) };
+        // This input has the same scale, and needs every block.
+        let stage = Plan::new(&crop, (width, height)).stages[0];
+        let [height, width] = [stage.rows, stage.columns].map(|axis| axis.resized as u32);
+        let whole = InputSpec { height, width, ..crop.clone() };
+        let views = prepare_all(&file, &[&crop, &whole]).unwrap();
+        assert!(prepare(&file, &crop).unwrap() == *views[0], "case {case}");
     }
 }
 

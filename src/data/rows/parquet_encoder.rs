@@ -44,6 +44,7 @@ pub(crate) struct ParquetEncoder {
     /// metadata.
     plain: SchemaRef,
     metadata: Vec<(&'static str, String)>,
+    precision: Precision,
     /// The rows that the Parquet writer does not have yet.
     batch: Vec<Vec<Value>>,
     batch_bytes: usize,
@@ -73,6 +74,7 @@ impl ParquetEncoder {
             preamble: Vec::new(),
             plain: ArrowSchema::new(Typing::Plain.fields(schema)).into(),
             metadata,
+            precision: model.precision,
             batch: Vec::new(),
             batch_bytes: 0,
             batch_slots: 0,
@@ -162,7 +164,7 @@ impl ParquetEncoder {
         }
         let stored = ArrowSchemaConverter::new().schema_root("results").convert(&self.plain)?;
         let options = ArrowWriterOptions::new()
-            .with_properties(properties(&stored))
+            .with_properties(properties(&stored, self.precision))
             .with_parquet_schema(stored)
             .with_skip_arrow_metadata(true);
         let mut writer =
@@ -178,7 +180,7 @@ impl ParquetEncoder {
     }
 }
 
-fn properties(schema: &SchemaDescriptor) -> WriterProperties {
+fn properties(schema: &SchemaDescriptor, precision: Precision) -> WriterProperties {
     let mut builder = WriterProperties::builder()
         .set_created_by(format!("{CREATED_BY} {}", env!("CARGO_PKG_VERSION")))
         .set_compression(Compression::SNAPPY)
@@ -188,12 +190,15 @@ fn properties(schema: &SchemaDescriptor) -> WriterProperties {
         .set_column_dictionary_enabled(Field::File.name().into(), false);
     for leaf in schema.columns().iter().filter(|leaf| leaf.physical_type() == PhysicalType::FLOAT) {
         let path = leaf.path().clone();
-        builder = match leaf.max_rep_level() {
-            // Level 0 is a float outside any list. Such values rarely repeat, so a dictionary is
-            // useless. Floats in lists need no statistics, because nobody filters by them.
-            0 => builder.set_column_dictionary_enabled(path, false),
-            _ => builder.set_column_statistics_enabled(path, EnabledStatistics::None),
-        };
+        let is_in_list = leaf.max_rep_level() > 0;
+        // Floats rarely repeat, unless they have only 16 bits. A dictionary then halves the size of
+        // embeddings.
+        let repeats = is_in_list && precision == Precision::Half;
+        builder = builder.set_column_dictionary_enabled(path.clone(), repeats);
+        // Nobody filters by the floats in a list.
+        if is_in_list {
+            builder = builder.set_column_statistics_enabled(path, EnabledStatistics::None);
+        }
     }
     builder.build()
 }

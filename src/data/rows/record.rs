@@ -149,7 +149,8 @@ pub struct Floats(#[serde(with = "serde_bytes")] pub Vec<u8>);
 impl Floats {
     /// Encodes `values` exactly.
     pub fn new(values: &[f32]) -> Floats {
-        Floats(values.iter().flat_map(|value| value.to_le_bytes()).collect())
+        const { assert!(cfg!(target_endian = "little"), "the stored bytes are little-endian") };
+        Floats(bytemuck::cast_slice(values).into())
     }
 
     /// Iterates over the values.

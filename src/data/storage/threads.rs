@@ -65,11 +65,12 @@ pub struct Operation {
 
 impl Operation {
     /// Returns for how long the operation has made no progress. While it waits for a thread, that
-    /// is the time for which all threads have made none.
-    pub fn silence(&self) -> Duration {
+    /// is the time for which all threads have made none. A time below `threshold` may be returned
+    /// as zero, which saves looking at every thread.
+    pub fn silence(&self, threshold: Duration) -> Duration {
         let phase = *self.phase.lock();
         match phase {
-            Phase::Queued => self.pool.silence(),
+            Phase::Queued => self.pool.silence(threshold),
             Phase::Running(progress) => progress.elapsed(),
             Phase::Computing | Phase::Finished => Duration::ZERO,
         }
@@ -80,7 +81,7 @@ impl Operation {
     /// # Errors
     /// [`RootError::Stalled`].
     pub fn check(&self) -> Result<(), RootError> {
-        self.pool.check(self.silence())
+        self.pool.check(self.silence(self.pool.limits.stall_time))
     }
 }
 
@@ -126,7 +127,7 @@ impl IoThreads {
     /// # Errors
     /// All threads are stuck, or no thread can be started.
     pub fn submit(&self, work: impl FnOnce() + Send + 'static) -> Result<Operation, RootError> {
-        self.0.check(self.0.silence())?;
+        self.0.check(self.0.silence(self.0.limits.stall_time))?;
         let mut state = self.0.state.lock();
         if state.idle <= state.queue.len() && state.threads < self.count_max() {
             let pool = self.0.clone();
@@ -147,19 +148,27 @@ impl IoThreads {
 }
 
 impl Pool {
-    /// Returns for how long no thread has been free or has made progress.
-    fn silence(&self) -> Duration {
+    /// Returns for how long no thread has been free or has made progress, or zero if that is less
+    /// than `threshold`. With a threshold, the first thread of a healthy pool gives the answer.
+    fn silence(&self, threshold: Duration) -> Duration {
         let state = self.state.lock();
         let has_room = state.running.len() < state.threads
             || (state.queue.is_empty() && state.threads < self.limits.threads_max());
-        let silence = |phase: &SharedPhase| match *phase.lock() {
-            Phase::Running(progress) => progress.elapsed(),
-            Phase::Queued | Phase::Computing | Phase::Finished => Duration::ZERO,
-        };
         if has_room {
             return Duration::ZERO;
         }
-        state.running.iter().map(silence).min().unwrap_or_default()
+        let mut shortest = None;
+        for phase in &state.running {
+            let silence = match *phase.lock() {
+                Phase::Running(progress) => progress.elapsed(),
+                Phase::Queued | Phase::Computing | Phase::Finished => Duration::ZERO,
+            };
+            if silence < threshold {
+                return Duration::ZERO;
+            }
+            shortest = Some(silence.min(shortest.unwrap_or(silence)));
+        }
+        shortest.unwrap_or_default()
     }
 
     fn check(&self, silence: Duration) -> Result<(), RootError> {
@@ -226,7 +235,7 @@ mod tests {
         };
         let operation = threads.submit(|| crate::progress::without_stalling(work)).unwrap();
         barrier.wait();
-        assert_eq!(operation.silence(), Duration::ZERO);
+        assert_eq!(operation.silence(Duration::ZERO), Duration::ZERO);
         barrier.wait();
     }
 }

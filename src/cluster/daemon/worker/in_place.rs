@@ -12,7 +12,9 @@
 //! This node must first verify that it sees the same root as the other nodes. If an input is
 //! *postponed*, the coordinator assigns it again without counting a failure.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod running;
+
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,11 +26,12 @@ use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_os::compute_threads;
 use dlc_predictor::decoder;
 use dlc_predictor::decoder::{DecodeSpec, Decoded};
-use dlc_storage::{Body, IoThreads, Operation, RootError, Shares, SourceError};
+use dlc_storage::{Body, IoThreads, RootError, Shares, SourceError};
 use dlc_types::input_result::InputFailure;
 use dlc_types::is_shorter;
 use dlc_types::source::listing::Locator;
 
+use self::running::{OverdueChunk, RunningChunks};
 use super::inputs::{InputKey, check_file_size, error_row, unavailable};
 use super::sources::{JobSources, STALL_POLL_PERIOD, VerifiedRoot};
 
@@ -42,7 +45,7 @@ const RUNNING_BYTES_PER_THREAD: u64 = 16 << 20;
 /// which waits behind the running chunks.
 const RUNNING_CHUNKS_PER_THREAD: usize = 2;
 /// Maximum total size of the files that are read together, in bytes. A larger file is read alone.
-const CHUNK_BYTES_MAX: u64 = 256 << 10;
+const CHUNK_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of images that are decoded as one group if their files are in memory already.
 const MEMORY_CHUNK_INPUTS_MAX: usize = 8;
 /// Maximum number of inputs that are read together from one shard.
@@ -133,25 +136,9 @@ struct QueuedRead {
     is_alone: bool,
 }
 
-/// A group of files that are being read or decoded together.
-struct RunningChunk {
-    reads: Arc<[QueuedRead]>,
-    bytes: u64,
-    operation: Operation,
-    /// Whether the chunk has made no progress for [`POSTPONE_AFTER`]. An overdue chunk no longer
-    /// counts toward the limits on running chunks and memory.
-    is_overdue: bool,
-}
-
-impl RunningChunk {
-    fn keys(&self) -> impl Iterator<Item = &InputKey> {
-        self.reads.iter().map(|read| &read.key)
-    }
-}
-
 struct DecodedChunk {
     number: u64,
-    /// The decoded images or failures, in the order of [`RunningChunk::reads`].
+    /// The decoded images or failures, in the order of the chunk's reads.
     inputs: Vec<Decoded>,
 }
 
@@ -160,8 +147,8 @@ struct DecodedChunk {
 pub(crate) struct InPlaceReader {
     pub(crate) sources: JobSources,
     queue: VecDeque<QueuedRead>,
-    /// The chunks being read or decoded, by chunk number. The result of a removed chunk is ignored.
-    running: BTreeMap<u64, RunningChunk>,
+    /// The result of a chunk that was removed from here is ignored.
+    running: RunningChunks,
     next_number: u64,
     /// The channel on which compute threads return decoded chunks. It is unbounded, because they
     /// must not block. The number of running chunks limits its length.
@@ -178,7 +165,7 @@ impl InPlaceReader {
         InPlaceReader {
             sources,
             queue: VecDeque::new(),
-            running: BTreeMap::new(),
+            running: RunningChunks::default(),
             next_number: 0,
             sender,
             decoded,
@@ -209,9 +196,7 @@ impl InPlaceReader {
         let queued = self.queue.iter().filter(|read| read.is_alone).map(|read| read.key.clone());
         let alone: BTreeSet<InputKey> = queued.collect();
         self.queue.retain(|read| !keys.contains(&read.key));
-        let running: BTreeSet<&InputKey> =
-            self.running.values().flat_map(RunningChunk::keys).collect();
-        requests.retain(|request| !running.contains(&request.key));
+        requests.retain(|request| !self.running.contains(&request.key));
         for request in requests.into_iter().rev() {
             if let Some(read) = self.locate(request) {
                 let is_alone = alone.contains(&read.key);
@@ -223,13 +208,10 @@ impl InPlaceReader {
     /// Starts queued reads, and returns those that have finished. Does not block.
     pub(crate) fn poll(&mut self) -> Vec<FinishedRead> {
         for DecodedChunk { number, inputs } in self.decoded.try_iter() {
-            let Some(chunk) = self.running.remove(&number) else { continue };
-            let reads = chunk
-                .keys()
-                .cloned()
-                .zip(inputs)
-                .map(|(key, decoded)| FinishedRead { key, decoded });
-            self.finished.extend(reads);
+            let Some(reads) = self.running.remove(number) else { continue };
+            for (read, decoded) in reads.iter().zip(inputs) {
+                self.finished.push(FinishedRead { key: read.key.clone(), decoded });
+            }
         }
         if self.stalls_checked.elapsed() >= STALL_POLL_PERIOD {
             self.stalls_checked = Instant::now();
@@ -245,24 +227,21 @@ impl InPlaceReader {
     /// stalled chunk of several files is requeued file by file, so that a hung file does not hold
     /// up the other files.
     fn postpone_stalled_reads(&mut self) {
-        for chunk in self.running.values_mut() {
-            let silence = chunk.operation.silence();
-            chunk.is_overdue = silence >= POSTPONE_AFTER;
-            let describe = |limit: Duration| {
-                format!("the file has not responded for {} s: check its storage", limit.as_secs())
+        let describe = |limit: Duration| {
+            format!("the file has not responded for {} s: check its storage", limit.as_secs())
+        };
+        for OverdueChunk { number, reads, silence } in self.running.find_overdue(POSTPONE_AFTER) {
+            let failure = if silence >= FAIL_AFTER {
+                unavailable(describe(FAIL_AFTER))
+            } else {
+                InputFailure::Postponed(describe(POSTPONE_AFTER))
             };
-            if silence >= FAIL_AFTER {
-                self.finished.extend(fail(&chunk.reads, unavailable(describe(FAIL_AFTER))));
-            } else if chunk.is_overdue {
-                self.finished
-                    .extend(fail(&chunk.reads, InputFailure::Postponed(describe(POSTPONE_AFTER))));
+            self.finished.extend(fail(&reads, failure));
+            if reads.len() > 1 {
+                self.running.remove(number);
+                let alone = |read: &QueuedRead| QueuedRead { is_alone: true, ..read.clone() };
+                self.queue.extend(reads.iter().map(alone));
             }
-        }
-        let to_split =
-            self.running.extract_if(.., |_, chunk| chunk.is_overdue && chunk.reads.len() > 1);
-        for (_, chunk) in to_split {
-            let reads = chunk.reads.iter().cloned();
-            self.queue.extend(reads.map(|read| QueuedRead { is_alone: true, ..read }));
         }
     }
 
@@ -296,17 +275,16 @@ impl InPlaceReader {
         let first = self.queue.front()?;
         let io_threads = self.sources.shares.threads(first.file.origin.path());
         let chunks_max = RUNNING_CHUNKS_PER_THREAD * io_threads.count_max();
-        let running = || self.running.values().filter(|chunk| !chunk.is_overdue);
-        if running().count() >= chunks_max {
+        let load = self.running.load();
+        if load.chunks >= chunks_max {
             return None;
         }
         let count = self.chunk_length(io_threads);
         let needed: u64 = self.queue.iter().take(count).map(QueuedRead::bytes).sum();
-        let used: u64 = running().map(|chunk| chunk.bytes).sum();
         let threads = compute_threads::count() as u64;
-        let fits = used + needed <= RUNNING_BYTES_MIN.max(RUNNING_BYTES_PER_THREAD * threads);
+        let fits = load.bytes + needed <= RUNNING_BYTES_MIN.max(RUNNING_BYTES_PER_THREAD * threads);
         // A chunk that exceeds the whole budget must still run, but only on its own.
-        if !fits && used > 0 {
+        if !fits && load.bytes > 0 {
             return None;
         }
         Some(self.queue.drain(..count).collect())
@@ -337,7 +315,6 @@ impl InPlaceReader {
     }
 
     fn start(&mut self, reads: Arc<[QueuedRead]>) {
-        let bytes = reads.iter().map(QueuedRead::bytes).sum();
         let number = self.next_number;
         self.next_number += 1;
         let sources = self.sources.clone();
@@ -357,10 +334,7 @@ impl InPlaceReader {
             });
         };
         match threads.submit(run) {
-            Ok(operation) => {
-                let chunk = RunningChunk { reads, bytes, operation, is_overdue: false };
-                self.running.insert(number, chunk);
-            }
+            Ok(operation) => self.running.insert(number, reads, operation),
             Err(error) => self.finished.extend(fail(&reads, unavailable(error))),
         }
     }

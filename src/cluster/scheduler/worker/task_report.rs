@@ -200,7 +200,8 @@ impl AcceptedTask {
 }
 
 /// Drops the rows beyond [`RESULT_BYTES_MAX`], so that the report fits into a frame. This is only a
-/// safeguard: a logged row is a label and its score, so those of the largest task fit easily.
+/// safeguard: a logged row is a label and its score, and even the largest task has 256 bytes for
+/// each.
 fn limit_logged_rows(results: &mut Vec<(u32, InputResult)>) {
     let mut bytes = 0;
     results.retain(|(_, result)| {

@@ -22,7 +22,7 @@ use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 /// next, seven times per second.
 const LARGE_TASK_ROUNDS: usize = 16;
 /// Maximum number of inputs in an automatically sized task.
-pub(crate) const LARGE_TASK_INPUTS_MAX: usize = 4_096;
+pub(crate) const LARGE_TASK_INPUTS_MAX: usize = 16_384;
 
 /// One node's status, task and load wait.
 #[derive(Clone, Debug, Default)]

@@ -38,6 +38,7 @@ struct State {
     images: VecDeque<(u32, Prepared)>,
     bytes: usize,
     is_closed: bool,
+    is_abandoned: bool,
     remainder: Remainder,
 }
 
@@ -83,6 +84,15 @@ impl Feed {
         if self.is_ready(&state) {
             self.has_batch.notify_one();
         }
+    }
+
+    /// Tells the producer that further images would be dropped.
+    pub(crate) fn abandon(&self) {
+        self.state.lock().is_abandoned = true;
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.state.lock().is_abandoned
     }
 
     /// Declares that nothing more is pushed.

@@ -158,6 +158,7 @@ impl Pass {
             while let Some(batch) = self.feed.take() {
                 // The feed is still drained, because its producer waits for room.
                 if self.stop.is_raised() || !result.lock().can_take_more(self.row_bytes_max) {
+                    self.feed.abandon();
                     continue;
                 }
                 on_batch(batch.len());

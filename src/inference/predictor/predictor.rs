@@ -24,9 +24,6 @@ use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
 use crate::quarantine::Quarantine;
 
-/// The maximum number of images in one attempt to run the model. When the model's subprocess dies,
-/// the remaining images are decoded in vain, and this bounds the loss.
-const PASS_IMAGES_MAX: usize = 1_024;
 /// The number of files in flight per decoding thread: one file is decoded while another waits.
 const FILES_PER_THREAD: usize = 2;
 
@@ -122,13 +119,14 @@ impl<'a> Predictor<'a> {
 
     /// Returns the number of images per pass, which is one attempt to run the model over them.
     ///
-    /// Overlapping decoding with inference on the CPU takes up to twice as many cores as there are
+    /// The model waits for the first batch of each pass, so one pass normally has all files. But
+    /// overlapping decoding with inference on the CPU takes up to twice as many cores as there are
     /// compute threads. So if the threads are limited to a part of the machine, a pass is a single
     /// batch, which is decoded before it runs.
     fn pass_size(&self, file_count: usize, spec: &RowSpec) -> usize {
         let has_all_cores = compute_threads::count() == compute_threads::cores();
         if has_all_cores || self.model.placement().is_on_gpu {
-            PASS_IMAGES_MAX
+            file_count.max(1)
         } else {
             self.model.batch_size(file_count, spec)
         }
@@ -212,7 +210,7 @@ impl<'a> Predictor<'a> {
 }
 
 /// Starts to decode each file once the model's queue has room. The queue closes when all files are
-/// decoded.
+/// decoded, or the pass has abandoned it.
 fn fill_feed(
     pass: &Pass,
     files: impl Iterator<Item = (u32, impl ImageFile)>,
@@ -230,6 +228,9 @@ fn fill_feed(
         acquire.send(()).expect("this function has a receiver");
         while pass.feed.room() == 0 {
             has_drained.recv().expect("the feed has the sender");
+        }
+        if pass.feed.is_abandoned() {
+            return;
         }
         let feed = feed.clone();
         let release = release.clone();

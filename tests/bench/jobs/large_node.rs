@@ -1,9 +1,8 @@
 //! How busy one node of 96 simulated cores keeps 8 simulated GPUs, from a bucket with latency.
 //!
-//! The rate is the one that Ray has published for such a machine. The images are tiny, so that two
-//! real cores can decode them. All simulated times are multiplied by `SLOWDOWN`, 4 by default.
+//! The images are tiny, so that two real cores can decode them. All simulated times are multiplied
+//! by `SLOWDOWN`, 8 by default.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
 use std::path::Path;
@@ -16,20 +15,22 @@ use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process, root};
 
 use crate::slow_bucket;
+use crate::thread_times::ThreadTimes;
 
 const CORES: usize = 96;
 const GPUS: usize = 8;
 /// The throughput of each simulated GPU, in images/s.
-const GPU_RATE: f64 = 900.0;
+const GPU_RATE: f64 = 2_500.0;
+/// One full batch for each GPU.
+const ROUND: usize = GPUS * 256;
 const LATENCY: Duration = Duration::from_millis(30);
 /// The sizes of a short and a long job. The difference of their times excludes startup and
 /// completion.
-const IMAGES: [usize; 2] = [10_000, 50_000];
+const IMAGES: [usize; 2] = [5 * ROUND, 25 * ROUND];
 
 fn start_node(dir: &Path, slowdown: f64) -> Cluster {
     let mut png = Cursor::new(Vec::new());
     image::RgbImage::new(4, 4).write_to(&mut png, image::ImageFormat::Png).expect("encoded");
-    let bucket = slow_bucket::start(png.into_inner(), LATENCY.mul_f64(slowdown));
     let cores = dir.join("many_cores.so");
     let mut compiler = Command::new("cc");
     compiler.args(["-Wall", "-shared", "-fPIC", &format!("-DCORES={CORES}"), "-o"]).arg(&cores);
@@ -39,8 +40,7 @@ fn start_node(dir: &Path, slowdown: f64) -> Cluster {
     let mut cluster = Cluster::without_models(dir);
     let mut command = cluster.node_command("n1", &["--join", "--share", "s3://images"]);
     command.env("LD_PRELOAD", cores).env_remove("DLC_LOW_PRIORITY").env_remove("DLC_THREADS");
-    command.env("AWS_ENDPOINT_URL", format!("http://{bucket}"));
-    command.envs(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "bench")));
+    slow_bucket::attach(&mut command, png.into_inner(), LATENCY.mul_f64(slowdown));
     let gpus =
         SimulatedGpus { count: GPUS, image_seconds: slowdown / GPU_RATE, ..SimulatedGpus::ONE };
     gpus.attach(&mut command, &dir.join("libraries"));
@@ -59,23 +59,11 @@ fn run_job(cluster: &Cluster, images: usize) -> f64 {
     started.elapsed().as_secs_f64()
 }
 
-/// Returns the CPU time of each thread of the node in nanoseconds, by its id and its name.
-fn thread_times(cluster: &Cluster) -> BTreeMap<String, u64> {
-    let threads = fs::read_dir(format!("/proc/{}/task", cluster.nodes["n1"].child.id()));
-    let measure = |thread: fs::DirEntry| {
-        let read = |file| fs::read_to_string(thread.path().join(file)).ok();
-        let time = read("schedstat")?.split(' ').next()?.parse().ok()?;
-        Some((format!("{} {}", thread.file_name().display(), read("comm")?.trim()), time))
-    };
-    threads.expect("the node runs").flatten().filter_map(measure).collect()
-}
-
 pub fn measure(dir: &Path) {
-    let slowdown = env_number("SLOWDOWN", 4.0);
+    let slowdown = env_number("SLOWDOWN", 8.0);
     fs::write(dir.join("net.onnx"), columns(3, 4)).expect("write the model");
     let cluster = start_node(dir, slowdown);
     run_job(&cluster, 1_000);
-    let earlier = thread_times(&cluster);
     let busy_share = |_| {
         let [short, long] = IMAGES.map(|images| run_job(&cluster, images));
         let rate = (IMAGES[1] - IMAGES[0]) as f64 / (long - short);
@@ -83,10 +71,11 @@ pub fn measure(dir: &Path) {
         rate * slowdown / (GPUS as f64 * GPU_RATE)
     };
     let shares = Vec::from_iter((0..env_number("ROUNDS", 3)).map(busy_share));
-    let images = shares.len() * IMAGES.iter().sum::<usize>();
     record("jobs.large-node.busy", 100.0 * median(shares), "%");
-    let used = |(thread, time): (String, u64)| (time - earlier.get(&thread).unwrap_or(&0), thread);
-    let (time, thread) = thread_times(&cluster).into_iter().map(used).max().expect("a thread");
-    println!("  the busiest thread is {thread}");
-    record("jobs.large-node.thread", time as f64 / 1e3 / images as f64, "µs");
+    let times = ThreadTimes::measure(cluster.nodes["n1"].child.id(), || {
+        run_job(&cluster, IMAGES[1]);
+    });
+    let (thread, time) = times.busiest();
+    println!("  the busiest thread is `{thread}`");
+    record("jobs.large-node.thread", 1e6 * time.as_secs_f64() / IMAGES[1] as f64, "µs");
 }

@@ -3,6 +3,7 @@
 //! `PARTS` selects from:
 //!
 //! - `accuracy`: LeNet and ResNet-50 on their test sets;
+//! - `stages`: the CPU time per image of each stage, and of the busiest thread;
 //! - `feed`: how busy simulated GPUs are kept;
 //! - `large-node`: how busy a node of 96 cores keeps 8 GPUs from a bucket;
 //! - `also`: three models in one job, compared with three jobs;
@@ -28,6 +29,8 @@ mod linked_images;
 mod reruns;
 mod shards;
 mod slow_bucket;
+mod stages;
+mod thread_times;
 
 use std::process::ExitCode;
 
@@ -36,6 +39,7 @@ use test_support::parts::run_parts;
 fn main() -> ExitCode {
     run_parts(&[
         ("accuracy", accuracy::measure),
+        ("stages", stages::measure),
         ("feed", feed::measure),
         ("also", extra_models::measure),
         ("large-node", large_node::measure),

@@ -6,13 +6,19 @@
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 const KEYS_PER_LISTING: usize = 1_000;
 
-/// Starts the S3 server, which runs until this process ends, and returns its address.
-pub fn start(object: Vec<u8>, latency: Duration) -> SocketAddr {
+/// Starts an S3 server that runs until this process ends, and makes the node of `command` use it.
+pub fn attach(command: &mut Command, object: Vec<u8>, latency: Duration) {
+    command.env("AWS_ENDPOINT_URL", format!("http://{}", start(object, latency)));
+    command.envs(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "bench")));
+}
+
+fn start(object: Vec<u8>, latency: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     socket2::SockRef::from(&listener).listen(4_096).expect("lengthen the queue");
     let address = listener.local_addr().expect("it is bound");

@@ -34,7 +34,8 @@ XDG_DATA_HOME=$work/data DLC_MODELS=$PWD "$BIN/dlc" --node private train flowers
 {
     echo "# ResNet-50 with a linear head for five kinds of flowers. See resnet50.md."
     echo "# Written by \`make train-resnet50\`."
-    sed 's/^name = "flowers"$/name = "resnet50"/' "$work/data/dlc/models/flowers.toml"
+    sed -e 's/^name = "flowers"$/name = "resnet50"/' -e '/^\[training\]$/,/^time_ms/d' \
+        "$work/data/dlc/models/flowers.toml"
 } >"$work/resnet50.toml"
 mv "$work/resnet50.toml" .
 say "wrote the head to models/resnet50.toml"

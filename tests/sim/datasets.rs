@@ -118,7 +118,7 @@ impl Sim {
             is_commit_sent: false,
             acknowledged: None,
         });
-        let begin = DatasetCommand::Begin { upload, is_prefixed: true };
+        let begin = DatasetCommand::Begin { upload, is_prefixed: true, origin: None };
         self.send_step(begin, move |sim| sim.continue_upload(index));
     }
 

@@ -54,7 +54,7 @@ impl Sim {
         let upload = DatasetUpload { name: FileName::for_temporary_dataset(id.client as u64), id };
         let client = Client { plan, upload: Rc::new(upload.clone()), files: Vec::new() };
         self.keep_renewing(Rc::downgrade(&client.upload));
-        let begin = DatasetCommand::Begin { upload, is_prefixed: true };
+        let begin = DatasetCommand::Begin { upload, is_prefixed: true, origin: None };
         self.send_step(begin, |sim| sim.pause_before(client, Step::Put));
     }
 

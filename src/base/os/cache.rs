@@ -15,6 +15,8 @@ use crate::{dirs, links};
 
 const WRITABLE_BY_GROUP: u32 = 0o020;
 const WRITABLE_BY_EVERYONE: u32 = 0o002;
+/// The extended attribute with the access control list of a file.
+const ACCESS_LIST: &str = "system.posix_acl_access";
 
 /// Why the cache cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -104,8 +106,11 @@ fn check_entry(path: &Path, found: &Metadata) -> Result<(), CacheError> {
     if !is_trusted_user(found.uid()) {
         return Err(CacheError::OtherOwner(path.into()));
     }
+    // With an access control list, the group's bits limit the rights of every user that it names.
+    let has_access_list = || rustix::fs::getxattr(path, ACCESS_LIST, &mut [0u8; 0]).is_ok();
     let is_writable = found.mode() & WRITABLE_BY_EVERYONE != 0
-        || found.mode() & WRITABLE_BY_GROUP != 0 && !is_trusted_group(found.gid());
+        || found.mode() & WRITABLE_BY_GROUP != 0
+            && (!is_trusted_group(found.gid()) || has_access_list());
     // The mode of a link has no meaning.
     if is_writable && !found.is_symlink() {
         return Err(CacheError::Writable(path.into()));

@@ -7,7 +7,8 @@ use std::num::NonZero;
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::stored::since;
+use crate::encoding::stored::{converted, since};
+use crate::model::precision::Precision;
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
 use crate::source::kept::{KeptColumn, KeptType};
@@ -126,6 +127,34 @@ pub struct OutputSpec {
     /// The sorted labels of the boxes that a detector keeps. If empty, it keeps all boxes.
     #[serde(deserialize_with = "since::<5, _, _>")]
     pub classes: Vec<String>,
+    /// The scale of JPEG files, unless [`OutputSpec::is_full_decode`] is set.
+    #[serde(deserialize_with = "converted::<6, (), _, _>")]
+    pub default_scale: DefaultScale,
+}
+
+/// At which scale a large JPEG is decoded without `--full-decode`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DefaultScale {
+    /// The full scale, unless the job has `--precision half`.
+    #[default]
+    ByPrecision,
+    /// The scale that the model needs. A job or a table that has begun that way continues so.
+    Reduced,
+}
+
+impl DefaultScale {
+    /// Returns whether a job with this `precision` decodes at a reduced scale.
+    pub fn is_reduced(self, precision: Precision) -> bool {
+        self == DefaultScale::Reduced || precision == Precision::Half
+    }
+}
+
+/// Converts from the layouts that have no such field.
+impl From<()> for DefaultScale {
+    fn from((): ()) -> DefaultScale {
+        DefaultScale::Reduced
+    }
 }
 
 /// A field that some detectors give each box, beside its label, confidence and bounds.
@@ -180,6 +209,8 @@ pub struct Tiling {
 pub struct Decoding {
     /// The resolution at which images are decoded for the job's first model.
     pub scale: DecodingScale,
+    /// See [`OutputSpec::default_scale`]. It applies to all models of the job.
+    pub default_scale: DefaultScale,
     /// Whether the decoder also reads the metadata of each file.
     pub has_metadata: bool,
 }
@@ -187,9 +218,9 @@ pub struct Decoding {
 /// The scale at which an image is decoded for a model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DecodingScale {
-    /// A large JPEG is decoded only at the scale that the model needs.
+    /// The [`DefaultScale`] decides.
     #[default]
-    Reduced,
+    Default,
     /// Each image is decoded at its full scale.
     Full,
     /// Each image is decoded at its full scale, but only once its first tile is needed.
@@ -293,9 +324,9 @@ impl OutputSpec {
         let scale = match self.tiling {
             Some(_) => DecodingScale::Tiled,
             None if self.is_full_decode => DecodingScale::Full,
-            None => DecodingScale::Reduced,
+            None => DecodingScale::Default,
         };
-        Decoding { scale, has_metadata: self.has_metadata }
+        Decoding { scale, default_scale: self.default_scale, has_metadata: self.has_metadata }
     }
 
     /// Returns whether the rows have columns from `--also` or `--metadata`.

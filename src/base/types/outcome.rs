@@ -12,7 +12,7 @@ pub const TEXT_MAX: usize = 1_024;
 /// The version of the image decoders, which keeps a table from mixing rows of different versions.
 /// Increment it whenever a change to `dlc-image` alters the pixels of some image, or lets it decode
 /// a file that it could not decode before.
-pub const DECODER_VERSION: u16 = 7;
+pub const DECODER_VERSION: u16 = 8;
 
 /// The encoded values of one row. Only postprocessors and tables know their schema: see the crate
 /// `dlc-rows`.

@@ -37,6 +37,8 @@ pub use self::inspection::{
 };
 pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
 pub use self::signatures::without_signature;
+use crate::encoding::stored::converted;
+use crate::job::DefaultScale;
 use crate::model::ModelIdentity;
 use crate::source::kept::KeptColumn;
 use crate::source::omissions::Tally;
@@ -136,6 +138,9 @@ pub struct Opened {
     pub root_index: u64,
     /// A placeholder for a field of release 0.4, which nothing reads.
     pub retired_replacements: Vec<(Range<u32>, u64)>,
+    /// The scale with which the table was begun.
+    #[serde(deserialize_with = "converted::<6, (), _, _>")]
+    pub default_scale: DefaultScale,
 }
 
 /// What release 0.4 has looked up in a table about a job's SDFS files. Such a job is now refused,
@@ -183,6 +188,10 @@ pub struct PartsSummary {
     /// The size of all parts together.
     #[serde(default)]
     pub bytes: u64,
+    /// The [identities](crate::model::ModelRecord::identity) of up to two models that have computed
+    /// results.
+    #[serde(default, deserialize_with = "crate::encoding::stored::since::<6, _, _>")]
+    pub models: Vec<String>,
 }
 
 /// What a completed run has done to its table.

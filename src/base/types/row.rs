@@ -41,12 +41,10 @@ impl Row {
 
     /// Returns the image that the row was computed from.
     pub fn image(&self) -> RowImage {
-        let version = match self.identity {
-            None => None,
-            Some(identity) if identity.kind.is_member() => Some(identity.revision),
-            Some(identity) => Some(identity.content),
-        };
-        RowImage { file: self.file.clone(), version }
+        match self.identity {
+            None => RowImage::of_dataset(&self.file),
+            Some(identity) => RowImage::of_table(&self.file, identity),
+        }
     }
 }
 
@@ -66,6 +64,12 @@ impl RowImage {
     /// Names an image that the job itself has found in its dataset, so that any version is right.
     pub fn of_dataset(file: &str) -> RowImage {
         RowImage { file: file.into(), version: None }
+    }
+
+    /// Names the image whose `identity` a table has recorded.
+    pub fn of_table(file: &str, identity: Identity) -> RowImage {
+        let version = if identity.kind.is_member() { identity.revision } else { identity.content };
+        RowImage { file: file.into(), version: Some(version) }
     }
 
     /// Returns whether the row was computed from the file or the shard with this `version`, which

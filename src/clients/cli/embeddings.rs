@@ -12,14 +12,15 @@
 
 pub(crate) mod classify;
 pub(crate) mod examples;
+mod report_images;
 pub(crate) mod search;
 
 use std::path::Path;
 
 use dlc_client::registry::TableModel;
-use dlc_client::{Client, ErrorKind};
+use dlc_client::{Client, ClientError, ErrorKind};
 use dlc_datasets::{LABELS_FILE, RecordedJob, SavedTable, TableModelError};
-use dlc_evaluation::{Classes, Origin, RowsSummary};
+use dlc_evaluation::{Classes, Obstacle, Origin, RowsSummary};
 use dlc_messages::client::PublishedModel;
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
@@ -27,10 +28,12 @@ use dlc_rows::EmbeddingRow;
 use dlc_types::job::OutputSpec;
 use dlc_types::source::scheme::{SchemeError, check_scheme};
 
+pub(crate) use self::report_images::Versions;
 use crate::CommandError;
 use crate::error::Failure;
-use crate::jobs::evaluate::DatasetImages;
 use crate::jobs::infer::UsageError;
+use crate::jobs::infer::dataset::STDIN;
+use crate::models::training_data;
 
 /// A table of embeddings that one model has computed.
 pub(crate) struct EmbeddingTable {
@@ -42,11 +45,11 @@ pub(crate) struct EmbeddingTable {
 }
 
 impl EmbeddingTable {
-    /// Opens the table `name`, and warns if it does not represent its dataset.
+    /// Opens the table `name`. `is_model_named` says whether the user vouches for its model.
     ///
     /// # Errors
     /// The table is unreadable, has no embeddings, or does not record one model for all its rows.
-    pub(crate) fn open(name: &str) -> Result<EmbeddingTable, CommandError> {
+    pub(crate) fn open(name: &str, is_model_named: bool) -> Result<EmbeddingTable, CommandError> {
         check_scheme(name).map_err(TableError::Scheme)?;
         let table = SavedTable::open(name)?;
         let job = table.recorded_job()?;
@@ -56,16 +59,13 @@ impl EmbeddingTable {
         if job.has_other_embeddings {
             return Err(TableError::OtherEmbeddings(name.into()).into());
         }
+        if job.is_concatenated {
+            return Err(TableError::Unusable(name.into(), Obstacle::Concatenated).into());
+        }
+        if job.lacks_options && !is_model_named {
+            return Err(TableError::Unproven(name.into()).into());
+        }
         let (recorded, identity) = dlc_datasets::model_of_table(name).map_err(TableError::Model)?;
-        if job.is_unfinished || job.lacks_manifest {
-            notice(&format!(
-                "warning: {name} may lack rows or have outdated ones, because its job has not \
-                 completed: run that job again"
-            ));
-        }
-        if let Some(warning) = job.vanished {
-            notice(&format!("warning: {warning}"));
-        }
         let model = TableModel::new(recorded, identity, job.output.clone());
         Ok(EmbeddingTable { name: name.into(), table, job, model })
     }
@@ -75,12 +75,48 @@ impl EmbeddingTable {
     /// # Errors
     /// As for [`EmbeddingTable::open`], or the table's job has not completed. Such a directory may
     /// have both the old and the new row of an image.
-    pub(crate) fn open_finished(name: &str) -> Result<EmbeddingTable, CommandError> {
-        let table = EmbeddingTable::open(name)?;
-        if table.job.is_unfinished && table.table.is_directory() {
+    pub(crate) fn open_finished(
+        name: &str,
+        is_model_named: bool,
+    ) -> Result<EmbeddingTable, CommandError> {
+        let table = EmbeddingTable::open(name, is_model_named)?;
+        // A table has no manifest until its first run completes.
+        if table.job.is_unfinished && table.table.is_directory() || table.job.lacks_manifest {
             return Err(TableError::Unfinished(name.into()).into());
         }
+        table.warn_if_unfinished();
         Ok(table)
+    }
+
+    fn warn_if_unfinished(&self) {
+        if self.job.is_unfinished || self.job.lacks_manifest {
+            notice(&format!(
+                "warning: {} may lack rows or have outdated ones, because its job has not \
+                 completed: run that job again",
+                self.name
+            ));
+        }
+    }
+
+    /// Refuses a table that has results of vanished inputs.
+    pub(crate) fn check_current(&self) -> Result<(), CommandError> {
+        let Some(vanished) = self.job.vanished else { return Ok(()) };
+        Err(TableError::Unusable(self.name.clone(), Obstacle::Vanished(vanished)).into())
+    }
+
+    /// Returns the addresses of the table and of its dataset, by which a classifier recognizes its
+    /// training data.
+    pub(crate) fn addresses(&self, client: &mut Client) -> Result<Vec<String>, ClientError> {
+        let mut addresses = vec![training_data::real_path(&self.name)];
+        if let Some(dataset) = self.recorded_dataset() {
+            addresses.push(training_data::address(client, dataset)?);
+        }
+        Ok(addresses)
+    }
+
+    fn recorded_dataset(&self) -> Option<&str> {
+        // The standard input of this command is not the list from which the table was computed.
+        self.job.dataset.as_deref().filter(|dataset| *dataset != STDIN)
     }
 
     /// Refuses an output `path` that would replace the table, would keep its job from continuing
@@ -162,33 +198,6 @@ impl EmbeddingTable {
         Ok(())
     }
 
-    /// Opens the dataset for a report: `dataset`, whose images are in `column`, or else the dataset
-    /// that the table records. Returns `None` if the report can show only names.
-    fn open_images(
-        &self,
-        dataset: Option<&str>,
-        column: Option<&str>,
-    ) -> Result<Option<DatasetImages>, CommandError> {
-        if self.job.has_several_datasets {
-            notice(
-                "the report has no images, because the table's names come from several datasets",
-            );
-            return Ok(None);
-        }
-        if let Some(dataset) = dataset {
-            return DatasetImages::open(dataset, column).map(Some);
-        }
-        // The standard input of this command is not the list from which the table was computed.
-        let recorded = self.job.dataset.as_deref().filter(|dataset| *dataset != "-");
-        let images =
-            recorded.and_then(|name| DatasetImages::open(name, self.job.column.as_deref()).ok());
-        match recorded.filter(|_| images.is_some()) {
-            Some(dataset) => notice(&format!("the report shows the images of {dataset}")),
-            None => notice("the report has no images: add --dataset to show them"),
-        }
-        Ok(images)
-    }
-
     /// Describes the table for a report about `model`.
     fn summary(&self, model: &str) -> RowsSummary {
         RowsSummary {
@@ -205,6 +214,7 @@ impl EmbeddingTable {
             is_complete: !self.job.is_unfinished,
             unmatched: 0,
             warnings: Vec::new(),
+            obstacle: None,
         }
     }
 }
@@ -224,6 +234,13 @@ enum TableError {
          of a changed --output: compute a new table"
     )]
     OtherEmbeddings(String),
+    #[error("cannot use {0}: {1}")]
+    Unusable(String, Obstacle),
+    #[error(
+        "{0} is too old to record whether --output or --keep has changed its embeddings: if they are \
+         the model's usual ones, name that model with --model. Otherwise compute a new table"
+    )]
+    Unproven(String),
     #[error("{0} is incomplete: let its job finish, or run that job again")]
     Unfinished(String),
     #[error("{0} would change the table of embeddings: write it somewhere else")]

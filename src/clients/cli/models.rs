@@ -4,6 +4,7 @@
 //! has every node load them.
 
 pub(crate) mod train;
+pub(crate) mod training_data;
 
 use std::path::Path;
 

@@ -4,6 +4,7 @@
 //! [pattern](dlc_types::source::patterns::Pattern) over the SDFS files, in which `cat.jpg` means
 //! `cat*.jpg`.
 
+mod comparison;
 mod download;
 mod local;
 mod pages;
@@ -11,9 +12,10 @@ mod temporary;
 mod upload;
 
 use dlc_messages::client::{ReadRequest, Reply};
-use dlc_messages::datasets::{DatasetCommand, DatasetInfo};
+use dlc_messages::datasets::{DatasetCommand, DatasetInfo, UploadOrigin};
 use dlc_types::FileName;
 
+pub use self::comparison::check_same_as_directory;
 pub use self::download::{LabelsFile, download};
 pub use self::local::{DatasetError, LocalDataset};
 pub use self::pages::files;
@@ -27,6 +29,20 @@ use crate::{Client, ClientError, ask};
 /// The request fails.
 pub fn list(client: &mut Client) -> Result<Vec<DatasetInfo>, ClientError> {
     ask!(client.request(ReadRequest::Datasets), Reply::Datasets)
+}
+
+/// Returns where the files of `dataset` came from, if it is an upload that has recorded that.
+///
+/// # Errors
+/// The request fails.
+pub fn origin(client: &mut Client, dataset: &str) -> Result<Option<UploadOrigin>, ClientError> {
+    Ok(find(client, dataset)?.and_then(|info| info.origin))
+}
+
+/// Describes the complete upload with the name `dataset`, if there is one.
+fn find(client: &mut Client, dataset: &str) -> Result<Option<DatasetInfo>, ClientError> {
+    let name = dataset.trim_end_matches('/');
+    Ok(list(client)?.into_iter().find(|info| info.dataset.as_str() == name && info.files > 0))
 }
 
 /// Deletes a dataset and its SDFS files atomically, and returns the number of its files.

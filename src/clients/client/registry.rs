@@ -211,7 +211,7 @@ fn find_named(
     name: &ModelName,
 ) -> Result<Option<PublishedModel>, ClientError> {
     if let Some(model) = published(client)?.into_iter().find(|entry| entry.model.name == *name) {
-        saved_linear_probes::warn_if_different(&model);
+        saved_linear_probes::check_current(client, &model)?;
         return import::refresh_labels(client, model).map(Some);
     }
     // A local copy must not bring back a model that a user has removed.

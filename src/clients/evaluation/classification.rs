@@ -20,8 +20,8 @@ use crate::summary::{Classes, Origin, RowsSummary};
 /// The maximum number of misclassified images that an evaluation keeps as examples.
 const MISTAKES_MAX: usize = 48;
 
-/// Evaluates the rows that have a true label. Returns `None` if there are none, or the job has not
-/// run a classifier.
+/// Evaluates the rows that have a true label. Returns `None` if there are none, if the job has not
+/// run a classifier, or if the summary has an obstacle.
 ///
 /// # Errors
 /// There are too many classes, or the rows cannot be read.
@@ -29,7 +29,7 @@ pub fn evaluate<J: EndedJob>(
     job: &mut J,
     summary: &RowsSummary,
 ) -> Result<Option<Evaluation>, J::Error> {
-    if !summary.output.kind.is_classifier() {
+    if !summary.output.kind.is_classifier() || summary.obstacle.is_some() {
         return Ok(None);
     }
     let names = ClassNames::new(summary.classes.labels());
@@ -49,6 +49,9 @@ pub fn evaluate<J: EndedJob>(
 pub fn explain_absence(summary: &RowsSummary) -> EvaluationError {
     if !summary.output.kind.is_classifier() {
         return EvaluationError::NoPredictions(summary.origin.clone());
+    }
+    if let Some(obstacle) = summary.obstacle {
+        return obstacle.into();
     }
     let (job, dataset) = match (&summary.origin, summary.dataset.clone()) {
         (Origin::Job(job), dataset) => (*job, dataset.unwrap_or_default()),
@@ -79,15 +82,6 @@ pub fn unknown_labels<'a>(evaluation: &'a Evaluation, classes: &Classes) -> Vec<
     let names = ClassNames::new(classes.labels());
     let labels = evaluation.classes.iter().map(|class| class.label.as_str());
     labels.filter(|label| names.find(label).is_none()).collect()
-}
-
-/// Returns whether some rows have a label that the model lacks. Another model has then computed
-/// them, before a run with `--allow-change model`.
-pub fn has_rows_of_other_model(summary: &RowsSummary, evaluation: &Evaluation) -> bool {
-    let Classes::Recorded(labels) = &summary.classes else { return false };
-    let names = ClassNames::new(labels);
-    let mut predicted = evaluation.classes.iter().filter_map(|class| class.confused_with.as_ref());
-    predicted.any(|label| names.find(label).is_none())
 }
 
 /// Returns the accuracy, unless the model lacks most of the true classes.
@@ -155,12 +149,6 @@ pub fn warnings(summary: &RowsSummary, evaluation: &Evaluation) -> Vec<String> {
             HumanCount(count),
             counted(summary.labelled_files, "labelled file")
         ));
-    }
-    if has_rows_of_other_model(summary, evaluation) {
-        warnings.push(
-            "Some rows have labels that the model lacks, so another model has computed them."
-                .into(),
-        );
     }
     let unknown = unknown_labels(evaluation, &summary.classes);
     if !unknown.is_empty() {

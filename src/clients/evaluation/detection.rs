@@ -29,7 +29,7 @@ use self::pairing::{Pair, Pairing};
 pub use self::pitfalls::Pitfalls;
 use self::precision::{ClassAccumulator, Precisions, ScoredBox};
 use crate::job::{EndedJob, EvaluationError};
-use crate::summary::RowsSummary;
+use crate::summary::{Obstacle, RowsSummary};
 
 /// The highest `--threshold` that is suitable for measuring mAP. A job with a higher threshold
 /// lacks boxes that would raise its mAP noticeably.
@@ -57,8 +57,8 @@ impl Tally {
 }
 
 /// Mean average precisions from 0 to 1. Each is `None` if there is no true box in its range of
-/// object sizes.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// object sizes, or if it is [`Withheld`].
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Metrics {
     /// The mean over the classes and the IoU thresholds 0.50, 0.55, … 0.95.
     pub map: Option<f64>,
@@ -82,9 +82,23 @@ pub struct ClassPrecision {
     /// The number of the class's true boxes in the evaluated images, without crowd regions.
     pub support: u64,
     /// The average precision from 0 to 1, as the mean over the IoU thresholds.
-    pub ap: f64,
+    pub ap: Option<f64>,
     /// The average precision at the IoU threshold 0.50.
-    pub ap50: f64,
+    pub ap50: Option<f64>,
+    /// The share of the detections that match a true box at the IoU threshold 0.50. It is given
+    /// only in place of the average precision, for [`Withheld::HighThreshold`].
+    pub precision: Option<f64>,
+    /// The share of the true boxes that are matched, likewise.
+    pub recall: Option<f64>,
+}
+
+/// Why a comparison has no average precision.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Withheld {
+    /// The rows lack the boxes below this confidence, which would raise the mAP.
+    HighThreshold(f32),
+    /// The overlap of the boxes means nothing, for this reason.
+    UnfitBoxes(String),
 }
 
 /// What the rows and the annotations do not have in common.
@@ -115,6 +129,8 @@ pub struct Comparison {
     pub detections: u64,
     /// The average precisions, averaged over the classes.
     pub metrics: Metrics,
+    /// Why there are no average precisions.
+    pub withheld: Option<Withheld>,
     /// The results of each class that has true boxes, sorted by name.
     pub classes: Vec<ClassPrecision>,
     /// The problems in matching the job's rows with the annotations, such as images without a row,
@@ -125,6 +141,22 @@ pub struct Comparison {
     /// The images with the most mistakes.
     pub gallery: Gallery,
 }
+
+impl Comparison {
+    /// Returns the titles of the two figures that describe each class, and the function that
+    /// selects them.
+    pub fn class_figures(&self) -> ([&'static str; 2], SelectFigures) {
+        match self.withheld {
+            Some(Withheld::HighThreshold(_)) => {
+                (["Precision", "Recall"], |class| [class.precision, class.recall])
+            }
+            _ => (["AP", "AP50"], |class| [class.ap, class.ap50]),
+        }
+    }
+}
+
+/// Selects two figures of a class.
+pub type SelectFigures = fn(&ClassPrecision) -> [Option<f64>; 2];
 
 /// What a job has detected, regardless of any annotations.
 #[derive(Clone, Debug, Default)]
@@ -173,12 +205,16 @@ pub fn survey<J: EndedJob>(job: &mut J, summary: &RowsSummary) -> Result<Overvie
 /// Compares the rows of an ended detection job with `annotations`. It reads the rows twice.
 ///
 /// # Errors
-/// No row is of an annotated image, or the rows cannot be read.
+/// No row is of an annotated image, or the rows mix models or cannot be read.
 pub fn compare<J: EndedJob>(
     job: &mut J,
     summary: &RowsSummary,
     annotations: &Annotations,
 ) -> Result<Comparison, J::Error> {
+    // The row of a vanished input counts only if the annotations still have its image.
+    if let Some(obstacle @ (Obstacle::OtherModel | Obstacle::Concatenated)) = summary.obstacle {
+        return Err(EvaluationError::from(obstacle).into());
+    }
     let mut evaluator = Evaluator::new(annotations, drawn_confidence_min(summary));
     job.for_each_row("matching names", |row| {
         evaluator.pairing.record(&row.file);
@@ -188,7 +224,7 @@ pub fn compare<J: EndedJob>(
         evaluator.add(row.image(), sorted_detections(&row).as_ref());
         Ok(())
     })?;
-    let comparison = evaluator.finish();
+    let comparison = evaluator.finish(summary);
     if comparison.images == 0 {
         let Mismatches { missing, unannotated, ambiguous, .. } = comparison.mismatches;
         let row = if ambiguous.count > 0 { ambiguous.example } else { unannotated.example };
@@ -291,27 +327,41 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    fn finish(mut self) -> Comparison {
+    fn finish(mut self, summary: &RowsSummary) -> Comparison {
         let images = self.annotations.images.iter().zip(&self.has_row);
         for (image, _) in images.filter(|(_, has_row)| !**has_row) {
             self.mismatches.missing.add(&image.file);
         }
+        let high_threshold = Some(threshold(summary)).filter(|value| *value > THRESHOLD_MAX);
+        let withheld = findings::explain_unfit_boxes(&self.pitfalls).map(Withheld::UnfitBoxes);
+        let withheld = withheld.or(high_threshold.map(Withheld::HighThreshold));
+        let kept = &summary.output.classes;
         let mut classes = Vec::new();
         let mut by_area: [Vec<Precisions>; AREA_RANGES.len()] = Default::default();
         for (label, accumulator) in self.annotations.classes.iter().zip(self.classes) {
+            // `--classes` has dropped the boxes of the other classes.
+            if !kept.is_empty() && !kept.contains(label) {
+                continue;
+            }
             let support = accumulator.support();
+            let (precision, recall) = match withheld {
+                Some(Withheld::HighThreshold(_)) => accumulator.precision_and_recall(),
+                _ => (None, None),
+            };
             let precisions = accumulator.finish();
             // The first range of areas covers all sizes, and the first IoU threshold is 0.50.
             if let Some(all) = &precisions[0] {
                 let label = label.clone();
-                classes.push(ClassPrecision { label, support, ap: average(all), ap50: all[0] });
+                let (ap, ap50) = withheld.is_none().then(|| (average(all), all[0])).unzip();
+                classes.push(ClassPrecision { label, support, ap, ap50, precision, recall });
             }
             by_area.iter_mut().zip(precisions).for_each(|(list, class)| list.extend(class));
         }
         Comparison {
             images: self.has_row.len() as u64 - self.mismatches.missing.count,
             detections: self.detections,
-            metrics: Metrics::new(&by_area),
+            metrics: if withheld.is_none() { Metrics::new(&by_area) } else { Metrics::default() },
+            withheld,
             classes,
             mismatches: self.mismatches,
             pitfalls: self.pitfalls,

@@ -44,6 +44,9 @@ pub enum EvaluationError {
     /// The job was cancelled or has failed before its first row.
     #[error("{0} has no rows, so there is nothing to evaluate")]
     NoRows(Origin),
+    /// No figure would describe one model on one dataset.
+    #[error(transparent)]
+    Unrepresentative(#[from] crate::Obstacle),
     /// There are too many distinct true labels for them to be classes.
     #[error(transparent)]
     TooManyClasses(#[from] TooManyClasses),

@@ -24,4 +24,4 @@ mod tests;
 pub mod tile;
 
 pub use self::job::{EndedJob, EvaluationError, Thumbnails};
-pub use self::summary::{Classes, Origin, RowsSummary};
+pub use self::summary::{Classes, Obstacle, Origin, RowsSummary};

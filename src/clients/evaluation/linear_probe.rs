@@ -34,7 +34,10 @@ pub struct Validation {
     /// `suspects` and `other_mistakes`.
     pub evaluation: Evaluation,
     pub(crate) has_test_split: bool,
-    /// The number of evaluated images whose head was trained on a copy of them.
+    /// The number of test images that do not count, because they are copies of training images.
+    pub(crate) omitted_copies: u64,
+    /// The number of evaluated images whose head was trained on a copy of them. That happens only
+    /// if all images of a class are copies of each other.
     pub(crate) leaked: u64,
     /// The images that have a copy with another label. The copies of an image follow each other.
     pub conflicts: Vec<Conflict>,
@@ -63,10 +66,12 @@ impl Validation {
         format!("{} in {FOLDS}-fold cross-validation", self.evaluation.describe_accuracy("image"))
     }
 
-    /// Says why the accuracy may be too high, if there is a reason.
+    /// Says how copies of images affect the accuracy, if they do.
     pub fn warning(&self) -> Option<String> {
         if self.leaked == 0 {
-            return None;
+            let copies = counted(self.omitted_copies, "test image");
+            let remark = format!("Not counted: {copies} with a copy among the training images.");
+            return (self.omitted_copies > 0).then_some(remark);
         }
         Some(format!(
             "The accuracy may be too high, because the training images include copies of {}.",
@@ -80,14 +85,15 @@ impl Validation {
 /// # Errors
 /// There are too many classes.
 pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
-    let given = Fold::given(examples);
-    let has_test_split = !given.held_out.is_empty();
     let originals = copies::find_originals(&examples.images);
+    let mut given = Fold::given(examples);
+    let omitted_copies = given.remove_leaks(&originals);
+    let has_test_split = !given.held_out.is_empty();
     let folds = folds(examples, &given.training, &originals);
     let leaked = if has_test_split {
-        given.count_leaks(&originals)
+        0
     } else {
-        folds.iter().map(|fold| fold.count_leaks(&originals)).sum()
+        folds.iter().map(|fold| fold.clone().remove_leaks(&originals)).sum()
     };
     let mut cross_validation = evaluate(examples, folds)?;
     let mut suspects = take_suspects(&mut cross_validation);
@@ -106,7 +112,15 @@ pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
         mistakes.retain(|mistake| !conflicting.contains(&mistake.image.file));
         mistakes.sort_by(|a, b| b.confidence.total_cmp(&a.confidence));
     }
-    Ok(Validation { evaluation, has_test_split, leaked, conflicts, suspects, other_mistakes })
+    Ok(Validation {
+        evaluation,
+        has_test_split,
+        omitted_copies,
+        leaked,
+        conflicts,
+        suspects,
+        other_mistakes,
+    })
 }
 
 /// Returns the images that have a copy with another label, grouped by their `originals`.
@@ -183,10 +197,10 @@ impl Fold {
         Fold { held_out, training }
     }
 
-    /// Counts the held-out images that have a copy among the training images.
-    fn count_leaks(&self, originals: &[usize]) -> u64 {
+    /// Removes the held-out images that have a copy among the training images, and counts them.
+    fn remove_leaks(&mut self, originals: &[usize]) -> u64 {
         let seen = BTreeSet::from_iter(self.training.iter().map(|image| originals[*image]));
-        self.held_out.iter().filter(|image| seen.contains(&originals[**image])).count() as u64
+        self.held_out.extract_if(.., |image| seen.contains(&originals[*image])).count() as u64
     }
 }
 

@@ -17,7 +17,6 @@ pub use self::gallery::render_gallery;
 pub use self::hits::{Hit, render_hits};
 use self::labels::LabelSections;
 use self::page::Head;
-pub use self::page::SIGNATURE;
 pub use self::probe::render_probe;
 use crate::job::EndedJob;
 use crate::summary::RowsSummary;
@@ -35,7 +34,9 @@ pub fn render<J: EndedJob>(job: &mut J, summary: &RowsSummary) -> Result<String,
     }
     let Some(evaluation) = classification::evaluate(job, summary)? else {
         let warnings = summary.warnings.clone();
-        let head = Head { summary, headline: None, remarks: Vec::new(), warnings };
+        let obstacle = summary.obstacle.filter(|_| summary.output.kind.is_classifier());
+        let remarks = Vec::from_iter(obstacle.map(|cause| format!("No accuracy: {cause}.")));
+        let head = Head { summary, headline: None, remarks, warnings };
         return sample::render(job, head, None);
     };
     let headline = classification::headline(summary, &evaluation);

@@ -7,6 +7,7 @@ use dlc_messages::results::{FileLocation, ResultSummary};
 use dlc_os::terminal::counted;
 use dlc_types::JobId;
 use dlc_types::job::OutputSpec;
+use dlc_types::parts::VanishedWarning;
 
 /// Where the rows of an evaluation come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +43,26 @@ impl Classes {
     }
 }
 
+/// Why no figure of a table's rows would describe one model on one dataset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// Some inputs have vanished. If they were moved, their rows have outdated true labels.
+    #[error(
+        "the table has {} of vanished inputs: run its job again with --prune",
+        counted(.0.count(), "result")
+    )]
+    Vanished(VanishedWarning),
+    /// `--allow-change model` has continued the table, or its files come from several jobs.
+    #[error("the table has rows of another model: let one model compute a new table")]
+    OtherModel,
+    /// A file has more rows than its metadata says.
+    #[error(
+        "the table is a concatenation, so its rows may be of several models: name a file or a \
+         directory as dlc has written it. `infer --out DIR/ --append` collects several datasets"
+    )]
+    Concatenated,
+}
+
 /// Describes the rows that an [`EndedJob`](crate::EndedJob) yields.
 #[derive(Clone, Debug)]
 pub struct RowsSummary {
@@ -72,6 +93,8 @@ pub struct RowsSummary {
     pub unmatched: u64,
     /// Why the rows may not represent the model on the dataset, whatever the task.
     pub warnings: Vec<String>,
+    /// Why the rows get no accuracy and no mAP.
+    pub obstacle: Option<Obstacle>,
 }
 
 impl RowsSummary {
@@ -87,6 +110,7 @@ impl RowsSummary {
             ));
         }
         warnings.extend(summary.vanished_warning().map(|warning| warning.to_string()));
+        let other_model = summary.has_other_model().then_some(Obstacle::OtherModel);
         RowsSummary {
             origin: Origin::Job(*job),
             model: Some(spec.model.name.to_string()),
@@ -104,6 +128,7 @@ impl RowsSummary {
             is_complete: *is_complete,
             unmatched: 0,
             warnings,
+            obstacle: other_model.or(summary.vanished_warning().map(Obstacle::Vanished)),
         }
     }
 

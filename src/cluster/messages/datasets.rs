@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use dlc_types::encoding::stored::since;
 use dlc_types::source::omissions::Skipped;
 use dlc_types::{BlobId, FileName, RequestId, is_shorter};
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,17 @@ pub struct DatasetUpload {
     pub name: FileName,
     /// The unique id of the upload.
     pub id: RequestId,
+}
+
+/// The local files that `upload_data` was asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadOrigin {
+    /// The real path of the directory.
+    pub directory: String,
+    /// The pattern that has selected files in it, or `None` for all images below it.
+    pub pattern: Option<String>,
+    /// The maximum number of files.
+    pub limit: Option<usize>,
 }
 
 /// One file of a [`DatasetCommand::Append`].
@@ -67,6 +79,9 @@ pub enum DatasetCommand {
         upload: DatasetUpload,
         /// Whether the SDFS names begin with the dataset's name and a slash, which rows omit.
         is_prefixed: bool,
+        /// Where the files come from, unless the dataset is temporary.
+        #[serde(deserialize_with = "since::<6, _, _>")]
+        origin: Option<UploadOrigin>,
     },
     /// Adds at most [`PUT_FILES_MAX`](crate::client::PUT_FILES_MAX) files to the unfinished upload.
     Append {
@@ -111,6 +126,8 @@ pub struct DatasetInfo {
     pub classes: usize,
     /// The number of files so far of an upload that is running or was interrupted.
     pub unfinished: Option<usize>,
+    /// Where the files came from, if the complete upload has recorded that.
+    pub origin: Option<UploadOrigin>,
 }
 
 /// A file of a dataset, and the members that it can be read from.

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use crate::membership::{DATAGRAM_PAYLOAD_MAX, Datagram};
 
 /// The version of the wire protocol. Increment it whenever a message format changes.
-pub const PROTOCOL_VERSION: u8 = 74;
+pub const PROTOCOL_VERSION: u8 = 75;
 /// Maximum payload of a frame, in bytes. A larger frame closes the connection.
 pub const FRAME_MAX: usize = VALUE_BYTES_MAX;
 /// Maximum payload of a chunk frame, in bytes.

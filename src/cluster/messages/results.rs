@@ -130,6 +130,15 @@ pub struct ResultSummary {
 }
 
 impl ResultSummary {
+    /// Returns whether the job's table has results of another model, from before a run with
+    /// `--allow-change model`.
+    pub fn has_other_model(&self) -> bool {
+        let Some((table, own)) = self.table.as_ref().zip(self.spec.model_record.as_ref()) else {
+            return false;
+        };
+        table.models.iter().any(|identity| *identity != own.identity)
+    }
+
     /// Returns the warning for readers of the job's table, if the job has left results of vanished
     /// inputs in it.
     pub fn vanished_warning(&self) -> Option<VanishedWarning> {

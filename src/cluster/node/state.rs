@@ -239,9 +239,9 @@ impl ReplicatedState {
         let catalog = &mut self.catalog;
         let deleted = |files: usize| ApplyOutcome::Deleted(files as u64);
         match change {
-            DatasetCommand::Begin { upload, is_prefixed } => {
+            DatasetCommand::Begin { upload, is_prefixed, origin } => {
                 let prefix = if is_prefixed { format!("{}/", upload.name) } else { String::new() };
-                self.datasets.begin(catalog, upload, prefix).map(|()| ApplyOutcome::Done)
+                self.datasets.begin(catalog, upload, prefix, origin).map(|()| ApplyOutcome::Done)
             }
             DatasetCommand::Append { upload, offset, files } => {
                 self.datasets.append(catalog, &upload, offset, &files).map(|()| ApplyOutcome::Done)

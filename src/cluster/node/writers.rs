@@ -207,6 +207,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
             claimed: listing.claimed.clone(),
             unchanged: writing.unchanged,
             skipped: job.skipped().total(),
+            other_lister: listing.other_lister(job.spec.client_node.as_ref()).cloned(),
         })
     };
     Some(WriterOrders {

@@ -11,8 +11,9 @@ use std::sync::{Arc, LazyLock};
 use dlc_messages::client::Refusal;
 use dlc_messages::datasets::{
     DATASET_FILES_MAX, DATASETS_MAX, DatasetEntry, DatasetInfo, DatasetRefusal, DatasetUpload,
-    Original,
+    Original, UploadOrigin,
 };
+use dlc_types::encoding::stored::since;
 use dlc_types::failpoints::Failpoint;
 use dlc_types::outcome::TEXT_MAX;
 use dlc_types::source::omissions::Skipped;
@@ -45,6 +46,8 @@ pub struct Dataset {
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that the upload has skipped, which jobs over this dataset report.
     pub skipped: Skipped,
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    origin: Option<UploadOrigin>,
 }
 
 impl Dataset {
@@ -153,6 +156,7 @@ impl Datasets {
                 labelled: dataset.map_or(0, |dataset| dataset.truths.iter().flatten().count()),
                 classes: dataset.map_or(0, |dataset| dataset.classes.len()),
                 unfinished: self.drafts.get(name).map(|draft| draft.dataset.blobs.len()),
+                origin: dataset.and_then(|dataset| dataset.origin.clone()),
             });
         }
         infos
@@ -167,6 +171,7 @@ impl Datasets {
         catalog: &mut Catalog,
         upload: DatasetUpload,
         prefix: String,
+        origin: Option<UploadOrigin>,
     ) -> Result<(), Refusal> {
         // A retried request succeeds without any effect.
         if self.is_committed(&upload) || self.draft(&upload).is_ok() {
@@ -191,6 +196,7 @@ impl Datasets {
             bytes: 0,
             originals: BTreeMap::new(),
             skipped: Skipped::default(),
+            origin,
         };
         let leftovers = leftovers.unwrap_or_default();
         self.drafts.insert(name, Draft { dataset, class_indices: BTreeMap::new(), leftovers });

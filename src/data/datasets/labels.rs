@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::io::{Read, Take};
 use std::sync::{Arc, LazyLock};
 
+use dlc_rows::FormulaEscape;
 use dlc_types::Digest;
 use dlc_types::outcome::TEXT_MAX;
 use dlc_types::source::listing::{FilePart, RelativePath};
@@ -152,7 +153,7 @@ impl Labels {
             let file = &record[file_column];
             let label = str::from_utf8(&record[label_column]).ok().map(str::trim);
             let label = label.filter(|label| label.len() <= TEXT_MAX && !label.contains('\n'));
-            let label = label.ok_or(LabelsError::InvalidLabel(line))?;
+            let label = FormulaEscape::Text.undo(label.ok_or(LabelsError::InvalidLabel(line))?);
             if label.is_empty() || file.is_empty() {
                 continue;
             }

@@ -23,6 +23,7 @@ mod detection;
 mod error;
 mod ground_truth;
 mod image_files;
+mod imageless_directories;
 mod labels;
 mod listing;
 mod lookup;
@@ -46,7 +47,9 @@ pub use self::lookup::Lookup;
 pub use self::read_ahead::ReadAhead;
 pub use self::saved_table::{RecordedJob, SavedFile, SavedTable, SavedTableError};
 pub use self::shards::parquet::{check_parquet, run_if_sandboxed};
-pub use self::shards::{Decompressors, ResultTable, ShardPage, has_predictions, list_shard};
+pub use self::shards::{
+    Decompressors, LOST_LABELS, ResultTable, ShardPage, is_of_classifier, list_shard,
+};
 pub use self::source::Source;
 pub use self::table_kind::TableKind;
 pub use self::table_model::{RecordedModel, TableModelError, is_table, model_of_table};

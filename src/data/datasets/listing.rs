@@ -17,11 +17,12 @@ use dlc_types::source::selection::Format;
 
 use crate::census::Census;
 use crate::image_files::load_labels;
+use crate::imageless_directories::ImagelessDirectories;
 use crate::labels::{Labels, is_labels_file};
 use crate::managed_tables::TableCheck;
 use crate::source::Source;
 use crate::{missing_paths, shards, witnesses};
-use dlc_storage::{Entries, Entry, EntryKind, RootError, Store};
+use dlc_storage::{Entries, Entry, EntryKind, RootError, Skip, Store};
 
 /// The time limit for filling the first page of a listing, which matters on a slow mount. It is
 /// short, because no task can start before that page.
@@ -70,15 +71,11 @@ impl Listing {
             Format::Images => load_labels(&source.store)?,
             _ => Labels::default(),
         };
-        Ok(Listing {
-            entries: source.entries(after.as_ref())?,
-            source,
-            labels,
-            cursor,
-            missing_paths,
-            tables,
-            census: None,
-        })
+        let mut entries = source.entries(after.as_ref())?;
+        if source.selection.is_pruning() && !source.store().is_remote() {
+            entries = Box::new(ImagelessDirectories::new(entries, &cursor.position));
+        }
+        Ok(Listing { entries, source, labels, cursor, missing_paths, tables, census: None })
     }
 
     /// Returns the store that is listed.
@@ -179,6 +176,9 @@ impl Listing {
                 EntryKind::File(stamp) => Ok(FilePart::whole(path.clone(), stamp)),
                 EntryKind::Failed(error) => Err(error.to_string()),
                 EntryKind::Skipped(_) if is_labels_file(&path) => continue,
+                EntryKind::Skipped(Skip::NoImages) if !self.source.selection.is_pruning() => {
+                    continue;
+                }
                 EntryKind::Skipped(skip) => {
                     skip.count(&path, &mut page.findings.skipped);
                     // Earlier runs may have computed rows below the path.

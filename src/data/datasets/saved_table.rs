@@ -58,7 +58,7 @@ pub struct RecordedJob {
     pub digest: Option<String>,
     /// The classes of the model.
     pub classes: Option<Vec<String>>,
-    /// The value of `--threshold`.
+    /// The highest `--threshold` of any run.
     pub threshold: Option<f32>,
     /// The value of `--classes`.
     pub kept_classes: Vec<String>,
@@ -79,6 +79,10 @@ pub struct RecordedJob {
     pub is_unfinished: bool,
     /// Whether `--allow-change model` has continued the table.
     pub has_earlier_models: bool,
+    /// Whether a file has more rows than its metadata says, which thus describes only some rows.
+    pub is_concatenated: bool,
+    /// Whether a single file is too old to record `--output` and `--keep embedding`.
+    pub lacks_options: bool,
     /// Whether a directory has parts, but no manifest that says whether they are all.
     pub lacks_manifest: bool,
     /// The warning of the results of vanished inputs that the last run has left.
@@ -133,11 +137,20 @@ impl SavedTable {
             is_unfinished: metadata.get("complete").is_some_and(|text| text == "false"),
             ..RecordedJob::default()
         };
+        for file in self.files().filter(|file| !is_part(file.file)) {
+            file.read(|reader| {
+                job.is_concatenated |= reader.is_concatenated();
+                job.lacks_options |= reader.dlc_version().is_some_and(lacks_options);
+                Ok(())
+            })?;
+        }
         let Some(manifest) = &self.files.manifest else {
             job.lacks_manifest = self.files.is_directory && self.files.files.iter().any(is_part);
             return Ok(job);
         };
-        job.threshold = manifest.options.threshold.as_ref().and_then(|text| text.parse().ok());
+        let runs = manifest.earlier_models.iter().map(|earlier| &earlier.options);
+        let thresholds = runs.chain([&manifest.options]).filter_map(|run| run.threshold.as_ref());
+        job.threshold = thresholds.filter_map(|text| text.parse().ok()).reduce(f32::max);
         job.kept_classes = manifest.options.classes.clone();
         job.output = manifest.options.output.clone();
         let Options { embeddings, keep, output, .. } = &manifest.options;
@@ -218,31 +231,36 @@ impl SavedFile<'_> {
     }
 
     /// Opens the file. For a part, it also verifies the digest, because Parquet's pages have no
-    /// checksums, and returns the true label of each row. That list is empty if no row has one.
+    /// checksums, and returns the part's index.
     ///
     /// # Errors
     /// The file is unreadable, malformed or damaged.
-    pub fn load(&self) -> Result<(TableReader, Vec<Option<String>>), SavedTableError> {
+    pub fn load(&self) -> Result<(TableReader, PartIndex), SavedTableError> {
         if !is_part(self.file) {
-            return Ok((self.read(Ok)?, Vec::new()));
+            return Ok((self.read(Ok)?, PartIndex::default()));
         }
         let failed = |fault| self.table.error(&self.file.path, fault);
         let content = self.table.files.store.read_whole(&self.file.path, PART_BYTES_MAX);
         let content = content.map_err(|error| failed(error.into()))?;
-        let truths = match PartIndex::of_file(&content) {
-            Ok(index) => index.into_truths(),
+        let index = match PartIndex::of_file(&content) {
+            Ok(index) => index,
             // A part that another program has rewritten is an ordinary Parquet file.
-            Err(DamagedPart::NoIndex) => Vec::new(),
+            Err(DamagedPart::NoIndex) => PartIndex::default(),
             Err(damage) => return Err(failed(Fault::Damaged(damage))),
         };
         let reader = TableReader::open(TableFile::in_memory(content), TableFormat::Parquet);
-        Ok((reader.map_err(|error| self.error(error))?, truths))
+        Ok((reader.map_err(|error| self.error(error))?, index))
     }
 
     /// Adds the file's name to an `error` of its reader.
     pub fn error(&self, error: ReadError) -> SavedTableError {
         self.table.error(&self.file.path, error.into())
     }
+}
+
+/// Returns whether this `version` of dlc is older than 0.5.
+fn lacks_options(version: &str) -> bool {
+    matches!(version.as_bytes(), [b'0', b'.', b'0'..=b'4', b'.', ..])
 }
 
 fn is_part(file: &FilePart) -> bool {

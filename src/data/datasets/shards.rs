@@ -37,7 +37,8 @@ use dlc_types::source::selection::{Format, Selection};
 use dlc_types::{decode, encode};
 use serde::{Deserialize, Serialize};
 
-pub use self::columns::has_predictions;
+pub use self::archive::LOST_LABELS;
+pub use self::columns::is_of_classifier;
 pub use self::decompression::Decompressors;
 use self::error::ShardError;
 pub use self::page::ShardPage;

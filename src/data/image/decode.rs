@@ -2,8 +2,9 @@
 //!
 //! Limits keep a malicious file from consuming excessive memory or time.
 //!
-//! - 16-bit samples are truncated to their high byte. Palettes and lower bit depths are expanded.
-//! - Only the first frame of an animation is decoded.
+//! - 16-bit samples keep their highest 8 significant bits.
+//!   Palettes and lower bit depths are expanded.
+//! - Only the first frame of an animation is decoded. A TIFF file with several pages is rejected.
 //! - Color profiles and gamma are ignored, as in torchvision.
 //! - A file with missing or corrupt pixel data is rejected, not partially decoded. A missing
 //!   trailer is tolerated. A PNG file is accepted if either of its two checksums is right.
@@ -21,6 +22,7 @@ use image_webp::WebPDecoder;
 use png::{BitDepth, ColorType, DecodeOptions, DecodingError, Transformations};
 use tiff::TiffError;
 
+use crate::depth::{bits_of_tiff, narrow, to_8_bit};
 use crate::error::{ImageError, corrupt};
 use crate::geo_tiff::GeoTiff;
 use crate::input_spec::InputSpec;
@@ -29,6 +31,7 @@ use crate::meter::Meter;
 use crate::modes::Mode;
 use crate::orientation::{orientation_from_metadata, orientation_from_png, orientation_from_tiff};
 use crate::pixels::{DecodedImage, from_pixels};
+use crate::tiff_pages::has_further_pages;
 use crate::{headers, inner_sizes, jpeg, jpeg_tiff, raw};
 
 /// Memory that a decoder may use in addition to the pixels, for row buffers and chunks.
@@ -158,6 +161,7 @@ pub(crate) fn decode_for(
         Format::Tiff | Format::Raw => match raw::extract_preview(bytes) {
             Some(preview) => jpeg::decode(&preview, inputs, pixels_max),
             None if format == Format::Raw => Err(corrupt("raw", "no embedded preview")),
+            None if has_further_pages(bytes) => Err(ImageError::SeveralPages),
             None if jpeg_tiff::is_jpeg_compressed(bytes) => jpeg_tiff::decode(bytes, pixels_max),
             None => decode_generic(bytes, ImageFormat::Tiff, "TIFF", pixels_max),
         },
@@ -216,24 +220,29 @@ fn decode_verified_png(
     decoder.set_limits(png::Limits { bytes: OVERHEAD_BYTES_MAX });
     // An ICC profile could be a decompression bomb. Text chunks are not decompressed here.
     decoder.set_ignore_iccp_chunk(true);
-    decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
+    decoder.set_transformations(Transformations::EXPAND);
     let (width, height) = decoder.read_header_info().map_err(convert_png_error)?.size();
     // The bytes per pixel depend on later chunks. Check width and height first.
     meter.admit((width, height), 0)?;
     let mut reader = decoder.read_info().map_err(convert_png_error)?;
     let length = reader.output_buffer_size().unwrap_or(usize::MAX);
     let permit = meter.admit((width, height), length as u64)?;
-    let (color_type, _) = reader.output_color_type();
+    let (color_type, depth) = reader.output_color_type();
     let mut pixels = vec![0; length];
     reader.next_frame(&mut pixels).map_err(convert_png_error)?;
-    let image = from_pixels(color_type.samples() as u8, (width, height), pixels);
+    let channels = color_type.samples() as u8;
+    if depth == BitDepth::Sixteen {
+        let significant_bits = reader.info().sbit.as_deref().and_then(<[u8]>::first).copied();
+        pixels = narrow(pixels.as_chunks().0, u16::from_be_bytes, channels, significant_bits)?;
+    }
+    let image = from_pixels(channels, (width, height), pixels);
     let image = image.ok_or_else(|| corrupt("PNG", "invalid palette"))?;
     // The EXIF chunk may follow the pixel data.
     let _ = reader.finish();
     let orientation = orientation_from_png(reader.info())?;
     let mut decoded = DecodedImage::full_size(image, orientation, permit);
     decoded.mode = png_mode(reader.info()).unwrap_or(decoded.mode);
-    Ok(decoded.with_sample_bits(reader.info().bit_depth as u16))
+    Ok(decoded)
 }
 
 /// Returns Pillow's image mode for a PNG with a palette, a transparent color or 1-bit pixels, which
@@ -328,14 +337,15 @@ fn decode_generic(
     let is_bilevel = decoder.original_color_type() == ExtendedColorType::L1;
     let mode = if is_bilevel { Some(Mode::Bilevel) } else { headers::indexed_mode(format, bytes) };
     drop(decoder);
+    let significant_bits = if format == ImageFormat::Tiff { bits_of_tiff(bytes) } else { None };
     if format == ImageFormat::Tiff {
         // Memory needs no further metering: the tags are parsed, and `check_tiff` bounds the
         // buffers of each strip.
         meter.ignore_memory();
         inner_sizes::check_tiff(bytes, &meter)?;
         if let Some(tiff) = GeoTiff::open(meter.reader(bytes)).map_err(convert_tiff_error)? {
-            let (image, bits) = tiff.decode().map_err(convert_tiff_error)?;
-            return Ok(DecodedImage::full_size(image, orientation, permit).with_sample_bits(bits));
+            let image = to_8_bit(tiff.decode().map_err(convert_tiff_error)?, significant_bits)?;
+            return Ok(DecodedImage::full_size(image, orientation, permit));
         }
     }
     let mut reader = open();
@@ -347,34 +357,10 @@ fn decode_generic(
         Err(CodecError::Limits(_)) => return Err(ImageError::MemoryLimit),
         decoded => decoded.map_err(convert_error)?,
     };
-    // White is 1.0, but allow some more, because an image editor's filters may overshoot.
-    if image.as_flat_samples_f32().is_some_and(|flat| flat.samples.iter().any(|value| *value > 2.0))
-    {
-        return Err(ImageError::FloatRange);
-    }
-    let bits = image.color().bits_per_pixel() / u16::from(image.color().channel_count());
-    let mut decoded = DecodedImage::full_size(to_8_bit(image), orientation, permit);
+    let image = to_8_bit(image, significant_bits)?;
+    let mut decoded = DecodedImage::full_size(image, orientation, permit);
     decoded.mode = mode.unwrap_or(decoded.mode);
-    Ok(decoded.with_sample_bits(bits))
-}
-
-/// Converts an image to 8 bits per channel. 16-bit samples keep their high byte.
-fn to_8_bit(image: DynamicImage) -> DynamicImage {
-    let size = (image.width(), image.height());
-    let channels = image.color().channel_count();
-    match image {
-        DynamicImage::ImageLuma16(_)
-        | DynamicImage::ImageLumaA16(_)
-        | DynamicImage::ImageRgb16(_)
-        | DynamicImage::ImageRgba16(_) => {
-            let samples = image.as_bytes().as_chunks::<2>().0.iter();
-            let pixels = samples.map(|sample| (u16::from_ne_bytes(*sample) >> 8) as u8);
-            from_pixels(channels, size, pixels.collect()).expect("the sample count is unchanged")
-        }
-        DynamicImage::ImageRgb32F(_) => image.into_rgb8().into(),
-        DynamicImage::ImageRgba32F(_) => image.into_rgba8().into(),
-        image => image,
-    }
+    Ok(decoded)
 }
 
 fn convert_webp_error(error: image_webp::DecodingError) -> ImageError {

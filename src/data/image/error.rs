@@ -19,6 +19,17 @@ pub enum ImageError {
     /// The image has floating-point samples far above 1, which is the value of white.
     #[error("the image has floats far above 1: scale them to 0 to 1, or convert it to 8 bits")]
     FloatRange,
+    /// The image has 16-bit samples that are all below 4,096, and does not say what white is.
+    #[error(
+        "the 16-bit image uses at most 12 bits, so a model would see it as black: scale its values \
+         to the full range, or convert it to 8 bits"
+    )]
+    UnusedBits,
+    /// A TIFF file has pictures that would get no row.
+    #[error(
+        "the TIFF file has several pages: split it into one file per page, as `tiffsplit` does"
+    )]
+    SeveralPages,
     /// The file is HEIC or AVIF, and must first be transcoded by [`crate::convert`].
     #[error("HEIC and AVIF images are not decoded directly: convert the file to JPEG")]
     Heif,
@@ -96,6 +107,8 @@ impl ImageError {
             | ImageError::UnsupportedFormat(_)
             | ImageError::UnsupportedVariant(_)
             | ImageError::FloatRange
+            | ImageError::UnusedBits
+            | ImageError::SeveralPages
             | ImageError::NotAnImage
             | ImageError::Truncated(_) => true,
             // The libraries report a failed allocation only in their text.

@@ -8,7 +8,9 @@
 //!
 //! `tests/python/test_tiff.py` compares all layouts with the arrays that were written.
 
-use image::DynamicImage;
+use std::convert::identity;
+
+use image::{DynamicImage, ImageBuffer};
 use tiff::decoder::{ChunkType, Decoder, DecodingResult, Limits};
 use tiff::tags::Tag;
 use tiff::{ColorType, TiffError, TiffResult, TiffUnsupportedError};
@@ -55,42 +57,58 @@ impl<'a> GeoTiff<'a> {
         Ok(is_misread.then_some(GeoTiff { decoder, color, is_planar, mispredicted_bands, lengths }))
     }
 
-    /// Decodes the image to 8 bits per sample, by keeping the high byte of 16-bit samples. Also
-    /// returns the file's bits per sample.
-    pub(crate) fn decode(mut self) -> TiffResult<(DynamicImage, u16)> {
+    /// Decodes the image, with 8 or 16 bits per sample.
+    pub(crate) fn decode(mut self) -> TiffResult<DynamicImage> {
         use ColorType::{Gray, RGB, RGBA};
-        let (Gray(bits @ (8 | 16)) | RGB(bits @ (8 | 16)) | RGBA(bits @ (8 | 16))) = self.color
-        else {
-            return Err(self.unsupported());
+        self.decoder = self.decoder.with_limits(Limits::unlimited());
+        let (width, height) = self.decoder.dimensions()?;
+        let image = match self.color {
+            Gray(8) | RGB(8) | RGBA(8) => {
+                let pixels = self.assemble(8, |sample| (sample >> 8) as u8)?;
+                from_pixels(self.color.num_samples() as u8, (width, height), pixels)
+            }
+            Gray(16) => ImageBuffer::from_raw(width, height, self.assemble(16, identity)?)
+                .map(DynamicImage::ImageLuma16),
+            RGB(16) => ImageBuffer::from_raw(width, height, self.assemble(16, identity)?)
+                .map(DynamicImage::ImageRgb16),
+            RGBA(16) => ImageBuffer::from_raw(width, height, self.assemble(16, identity)?)
+                .map(DynamicImage::ImageRgba16),
+            _ => return Err(self.unsupported()),
         };
+        Ok(image.expect("the buffer matches the dimensions"))
+    }
+
+    /// Returns the samples of all chunks, which have this many `bits`. `convert` gets each of them
+    /// in the high end of 16 bits.
+    fn assemble<T: Copy>(&mut self, bits: u8, convert: impl Fn(u16) -> T) -> TiffResult<Vec<T>> {
         let no_data = self.decoder.get_tag_ascii_string(Tag::GdalNodata).unwrap_or_default();
         let no_data = no_data.trim().parse::<f64>().unwrap_or(0.0) as u16;
-        self.decoder = self.decoder.with_limits(Limits::unlimited());
         let channels = usize::from(self.color.num_samples());
         let size = self.decoder.dimensions()?;
         let length = size.0 as usize * size.1 as usize * channels;
-        let mut pixels = vec![(no_data >> (bits - 8)) as u8; length];
+        let mut pixels = vec![convert(no_data << (16 - bits)); length];
         let (chunk_width, chunk_height) = self.decoder.chunk_dimensions();
         let mut index = 0;
         for plane in 0..if self.is_planar { channels } else { 1 } {
             for top in (0..size.1 as usize).step_by(chunk_height as usize) {
                 for left in (0..size.0 as usize).step_by(chunk_width as usize) {
                     let start = (top * size.0 as usize + left) * channels + plane;
-                    self.copy_chunk(index, pixels[start..].chunks_mut(size.0 as usize * channels))?;
+                    let targets = pixels[start..].chunks_mut(size.0 as usize * channels);
+                    self.copy_chunk(index, targets, &convert)?;
                     index += 1;
                 }
             }
         }
-        let image = from_pixels(channels as u8, size, pixels);
-        Ok((image.expect("the buffer matches the dimensions"), bits.into()))
+        Ok(pixels)
     }
 
     /// Decodes the strip or tile `index`. For each of its rows, `targets` yields a slice of the
     /// output image, which begins where the row's first sample must be written.
-    fn copy_chunk<'b>(
+    fn copy_chunk<'b, T: 'b>(
         &mut self,
         index: u32,
-        targets: impl Iterator<Item = &'b mut [u8]>,
+        targets: impl Iterator<Item = &'b mut [T]>,
+        convert: impl Fn(u16) -> T,
     ) -> TiffResult<()> {
         // A sparse file omits empty chunks. Their pixels keep the no-data value.
         if self.lengths.get(index as usize) == Some(&0) {
@@ -114,7 +132,7 @@ impl<'a> GeoTiff<'a> {
                 correct_prediction(&mut row, bands, channels);
             }
             for (slot, sample) in target.iter_mut().step_by(stride).zip(row) {
-                *slot = (sample >> 8) as u8;
+                *slot = convert(sample);
             }
         }
         Ok(())

@@ -55,6 +55,10 @@ pub struct InputSpec {
     /// Whether a JPEG is never decoded at a reduced scale. Its TOML key is `full_decode`.
     #[serde(rename = "full_decode", default, skip_serializing_if = "is_default")]
     pub is_full_decode: bool,
+    /// Whether a JPEG is decoded only at the scale that the model needs, unless `is_full_decode`
+    /// forbids that. Otherwise only a JPEG above the limit of pixels is reduced. A job sets this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub prefers_reduced_scale: bool,
     /// How images with transparency or a palette are converted to RGB.
     #[serde(default, skip_serializing_if = "is_default")]
     pub modes: Modes,
@@ -196,6 +200,7 @@ impl InputSpec {
             is_bgr,
             gray,
             is_full_decode,
+            prefers_reduced_scale: self.prefers_reduced_scale,
             modes,
             steps,
             ..short_form

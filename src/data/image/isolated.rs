@@ -23,7 +23,7 @@ use crate::input_image::{InputImage, Layout, Samples};
 use crate::input_spec::{Fit, InputSpec};
 use crate::limits::{TILED_PIXELS_MAX, check_memory, decoding_time_max};
 use crate::modes::{Mode, Modes};
-use crate::pixels::{DecodedImage, Warning, from_pixels};
+use crate::pixels::{DecodedImage, from_pixels};
 use crate::plan::Plan;
 use crate::view::View;
 
@@ -55,7 +55,6 @@ struct PixelsHeader {
     channels: u8,
     mode: Mode,
     exif_orientation: u8,
-    warning: Option<Warning>,
 }
 
 /// Why an image could not be decoded, whether in a sandbox or in the node's own process. The
@@ -137,7 +136,7 @@ pub fn decode(file: &[u8]) -> Result<DecodedImage, DecodeError> {
 
 /// Parses a sandbox's untrusted response to [`Request::Pixels`]. Returns `None` if it is malformed.
 pub(crate) fn parse_pixels(mut response: Vec<u8>) -> Option<DecodedImage> {
-    let (PixelsHeader { size, channels, mode, exif_orientation, warning }, pixels) =
+    let (PixelsHeader { size, channels, mode, exif_orientation }, pixels) =
         split_header(&response)?;
     let length = (size.0 as usize * size.1 as usize).checked_mul(channels.into())?;
     if length == 0 || length != pixels.len() || channels > 4 {
@@ -146,13 +145,13 @@ pub(crate) fn parse_pixels(mut response: Vec<u8>) -> Option<DecodedImage> {
     response.drain(..response.len() - length);
     let image = from_pixels(channels, size, response)?;
     let decoded = DecodedImage::full_size(image, Orientation::from_exif(exif_orientation)?, None);
-    Some(DecodedImage { mode, warning, ..decoded })
+    Some(DecodedImage { mode, ..decoded })
 }
 
 /// Parses a sandbox's response with a preprocessed image, or returns `None` if it is malformed. The
 /// response is untrusted, so its pixels must have exactly the size that `input` needs.
 pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
-    let ((geometry, warning), pixels) = split_header::<(Geometry, _)>(response)?;
+    let (geometry, pixels) = split_header::<Geometry>(response)?;
     let plan = Plan::checked(input, geometry.size()).ok()?;
     let (width, height) = plan.tensor_size();
     let area = height as usize * width as usize;
@@ -160,7 +159,7 @@ pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
         [1, 3, 4].into_iter().find(|count| usize::from(*count) * area == pixels.len())?;
     let layout =
         Layout { height, width, samples: Samples::Pixels(channels), padding: plan.padding() };
-    Some(View { image: InputImage { layout, bytes: pixels.to_vec().into() }, geometry, warning })
+    Some(View { image: InputImage { layout, bytes: pixels.to_vec().into() }, geometry })
 }
 
 /// Returns an upright, uncropped JPEG of an image file, whose longer side has about `side` pixels.
@@ -177,6 +176,7 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
         width: side,
         fit: Fit::Variable,
         modes: Modes::ON_WHITE,
+        prefers_reduced_scale: true,
         ..InputSpec::default()
     };
     let response = request(&Request::Thumbnail(input.clone()), file)?;
@@ -244,7 +244,7 @@ pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
         }
         Request::Pixels => return Ok(encode_pixels(crate::decode(&file)?)?),
     };
-    Ok([&header(&(view.geometry, view.warning)), &view.image.bytes[..]].concat())
+    Ok([&header(&view.geometry), &view.image.bytes[..]].concat())
 }
 
 fn encode_pixels(decoded: DecodedImage) -> Result<Vec<u8>, ImageError> {
@@ -255,7 +255,6 @@ fn encode_pixels(decoded: DecodedImage) -> Result<Vec<u8>, ImageError> {
         channels: decoded.image.color().channel_count(),
         mode: decoded.mode,
         exif_orientation: decoded.orientation.to_exif(),
-        warning: decoded.warning,
     });
     Ok([&header, decoded.image.as_bytes()].concat())
 }

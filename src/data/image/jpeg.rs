@@ -63,7 +63,15 @@ pub fn preload() {
 /// the image's width and height after its EXIF rotation.
 fn settings_for(input: &InputSpec, upright_size: (u32, u32)) -> JpegSettings {
     let stage = Plan::new(input, upright_size).stages[0];
-    let reduction = if input.is_full_decode { 1 } else { reduction_max(&stage) };
+    let largest = if input.is_full_decode { 1 } else { reduction_max(&stage) };
+    let mut reduction = if input.prefers_reduced_scale { largest } else { 1 };
+    let pixels_at = |reduction| {
+        let (width, height) = upright_size;
+        u64::from(width.div_ceil(reduction)) * u64::from(height.div_ceil(reduction))
+    };
+    while reduction < largest && pixels_at(reduction) > PIXELS_MAX {
+        reduction *= 2;
+    }
     JpegSettings { reduction, has_fast_dct: input.is_from_tensorflow() }
 }
 

@@ -14,13 +14,13 @@
 //! [`meter`] checks what its decoder uses, and [`isolated`] runs the decoders in a sandbox. HEIC
 //! and AVIF files pass [`convert`] first, which always decodes them in a sandbox.
 //!
-//! A change to the decoded pixels of any file needs a new `DECODER_VERSION` in
-//! `types/outcome.rs`. Every existing result table then treats its model as changed and refuses
-//! to be continued, so a fix that concerns only files that violate their format is listed in the
-//! changelog instead.
+//! A change to the decoded pixels of any file, or to which files are accepted, needs a new
+//! `DECODER_VERSION` in `types/outcome.rs`. Exports are then verified again, and the next run of a
+//! table retries its undecodable images.
 
 pub mod convert;
 mod decode;
+mod depth;
 mod encode;
 mod error;
 pub mod exif;
@@ -49,6 +49,7 @@ mod resample;
 mod steps;
 mod taps;
 mod tiff_directory;
+mod tiff_pages;
 mod view;
 
 use std::sync::Arc;
@@ -62,7 +63,7 @@ pub use self::jpeg::preload as preload_libjpeg;
 pub use self::limits::{DECODED_BYTES_MAX, FILE_BYTES_MAX, check_memory, decoding_time_max};
 pub use self::modes::{Modes, Treatment};
 pub use self::permit::revoke_permits;
-pub use self::pixels::{DecodedImage, Warning};
+pub use self::pixels::DecodedImage;
 pub use self::plan::Plan;
 pub use self::steps::{
     AxisOrder, Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window, WindowEnd,
@@ -70,7 +71,7 @@ pub use self::steps::{
 pub use self::view::View;
 
 /// Decodes an image file, and resizes, crops and pads it for the model input `input`. A JPEG is
-/// decoded only at the scale that `input` needs, and without the parts that the crop discards.
+/// decoded at the scale that `input` allows, and without the parts that the crop discards.
 ///
 /// # Errors
 ///

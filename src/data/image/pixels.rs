@@ -1,34 +1,10 @@
 //! The common output of all decoders: an image with 8 bits per channel.
 
-use std::fmt;
-
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageBuffer};
-use serde::{Deserialize, Serialize};
 
 use crate::limits::DecodePermit;
 use crate::modes::Mode;
-
-/// Why the result for an image may be misleading, although the image was decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Warning {
-    /// The image has 16-bit samples that are all below 4,096, so it looks nearly black.
-    TwelveBit,
-    /// The second model, which runs on the crops of a detector's boxes, has no result for one box.
-    FailedCrop,
-}
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Warning::TwelveBit => {
-                "a 16-bit image uses at most 12 bits, so the model sees it as nearly black: scale \
-                 its values to the full range"
-            }
-            Warning::FailedCrop => "the second model has no result for a box: see its `crop.error`",
-        })
-    }
-}
 
 /// The pixels of an image file, from which [`DecodedImage::view`] makes the input images of models.
 pub struct DecodedImage {
@@ -45,7 +21,6 @@ pub struct DecodedImage {
     pub(crate) orientation: Orientation,
     /// The memory reservation of a large image, which is released when the image is dropped.
     pub(crate) _permit: DecodePermit,
-    pub(crate) warning: Option<Warning>,
 }
 
 /// The settings of the JPEG decoder that depend on the model, and that change the pixels.
@@ -78,19 +53,7 @@ impl DecodedImage {
             jpeg_settings: None,
             orientation,
             _permit: permit,
-            warning: None,
         }
-    }
-
-    /// Sets [`Warning::TwelveBit`] if the file has 16 `bits` per sample but uses at most 12.
-    /// `image` must hold the high bytes of 16-bit samples.
-    pub(crate) fn with_sample_bits(self, bits: u16) -> DecodedImage {
-        let color = self.image.color();
-        let colors = if color.has_color() { 3 } else { 1 };
-        let is_dark = |pixel: &[u8]| pixel[..colors].iter().all(|high_byte| *high_byte < 1 << 4);
-        let mut pixels = self.image.as_bytes().chunks_exact(color.channel_count().into());
-        let is_twelve_bit = bits == 16 && pixels.all(is_dark);
-        DecodedImage { warning: is_twelve_bit.then_some(Warning::TwelveBit), ..self }
     }
 
     /// Returns the factor by which the decoder has downscaled each side: 1, 2, 4 or 8.

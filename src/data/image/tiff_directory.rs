@@ -32,12 +32,29 @@ impl<'a> Directory<'a> {
         Some(Directory { offset: self.get(tag)?.integer()? as usize, ..self })
     }
 
-    /// Returns the first entry of `tag` that has a known type, and values within the file.
-    pub(crate) fn get(self, tag: u16) -> Option<Entry<'a>> {
+    /// Returns the directory that follows this one in the file's chain, unless that is this one.
+    pub(crate) fn next(self) -> Option<Directory<'a>> {
+        let (count, rest) = self.entries()?;
+        let link = rest.get(count.checked_mul(self.entry_bytes())?..)?.get(..self.word_bytes)?;
+        let offset = self.order.read(link).try_into().ok()?;
+        (offset != 0 && offset != self.offset).then_some(Directory { offset, ..self })
+    }
+
+    fn entry_bytes(self) -> usize {
+        4 + 2 * self.word_bytes
+    }
+
+    /// Returns the declared number of entries, and the file from the first entry on.
+    fn entries(self) -> Option<(usize, &'a [u8])> {
         let count_bytes = if self.word_bytes == 8 { 8 } else { 2 };
         let (count, rest) = self.file.get(self.offset..)?.split_at_checked(count_bytes)?;
-        let count = self.order.read(count).try_into().ok()?;
-        let entries = rest.chunks_exact(4 + 2 * self.word_bytes).take(count);
+        Some((self.order.read(count).try_into().ok()?, rest))
+    }
+
+    /// Returns the first entry of `tag` that has a known type, and values within the file.
+    pub(crate) fn get(self, tag: u16) -> Option<Entry<'a>> {
+        let (count, rest) = self.entries()?;
+        let entries = rest.chunks_exact(self.entry_bytes()).take(count);
         let mut matches = entries.filter(|entry| self.order.read(&entry[..2]) == u64::from(tag));
         matches.find_map(|entry| self.parse(entry))
     }

@@ -14,7 +14,7 @@ use crate::input_image::{InputImage, Layout, Padding, Samples};
 use crate::input_spec::InputSpec;
 use crate::limits::{PIXELS_MAX, TILED_PIXELS_MAX, check_memory, check_size};
 use crate::modes::{Mode, Treatment, premultiply, unpremultiply};
-use crate::pixels::{DecodedImage, Warning, from_pixels};
+use crate::pixels::{DecodedImage, from_pixels};
 use crate::plan::{Plan, Stage};
 use crate::resample::{Precision, Resampling, cut_out};
 use crate::steps::Filter;
@@ -26,8 +26,6 @@ pub struct View {
     pub image: InputImage<'static>,
     /// The position and size of the region in the original image.
     pub geometry: Geometry,
-    /// The decoder's warning about the file, if any.
-    pub warning: Option<Warning>,
 }
 
 impl DecodedImage {
@@ -107,7 +105,7 @@ impl DecodedImage {
             padding: plan.padding(),
         };
         let image = InputImage { layout, bytes: image.into_owned().into_bytes().into() };
-        Ok(View { image, geometry, warning: self.warning })
+        Ok(View { image, geometry })
     }
 }
 

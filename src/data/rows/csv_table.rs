@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use dlc_types::source::kept::{KeptType, TimeUnit};
 
 use crate::cells::{Cell, Cells};
+use crate::formula::FormulaEscape;
 use crate::json::JsonValue;
 use crate::kept_json::to_json;
 use crate::record::Value;
@@ -106,7 +107,6 @@ impl CsvColumn {
             _ if self.kind == ColumnType::Timestamp => {
                 format_kept(&KeptType::Timestamp(TimeUnit::Microsecond, None), value)
             }
-            Value::Text(text) if is_formula(text) => format!("'{text}"),
             Value::Text(text) => text.clone(),
             Value::Float(number) if self.is_exact => format!("{number:?}"),
             Value::Float(number) => format!("{number:.6}"),
@@ -161,7 +161,7 @@ impl CsvTable {
     }
 
     pub(crate) fn header(&self) -> Vec<String> {
-        self.columns.iter().map(|column| column.name.clone()).collect()
+        self.columns.iter().map(|column| FormulaEscape::Text.apply(&column.name).into()).collect()
     }
 
     /// Returns the name of a column that CSV cannot hold, if there is one.
@@ -177,7 +177,7 @@ impl CsvTable {
             _ => &[Value::Null],
         };
         for found in boxes {
-            let fields = self.columns.iter().map(|column| match cells[column.field] {
+            let format = |column: &CsvColumn| match cells[column.field] {
                 _ if self.boxes == Some(column.field) => column.format(&column.path, found),
                 Cell::Null => String::new(),
                 Cell::Text(text) => text.into(),
@@ -187,14 +187,18 @@ impl CsvTable {
                     Some(rank) => column.format(&column.path[1..], rank),
                     None => String::new(),
                 },
+            };
+            let fields = self.columns.iter().map(|column| {
+                let escape =
+                    if column.name == "file" { FormulaEscape::Path } else { FormulaEscape::Text };
+                escape.apply(&format(column)).into()
             });
             append_line(buffer, fields);
         }
     }
 }
 
-/// Formats a kept value. Lists, structs and maps are JSON. Text that looks like a spreadsheet
-/// formula is not escaped, because joins with the dataset need the exact value.
+/// Formats a kept value. Lists, structs and maps are JSON.
 fn format_kept(kind: &KeptType, value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -204,17 +208,6 @@ fn format_kept(kind: &KeptType, value: &Value) -> String {
             json => json.map(|json| json.to_string()).unwrap_or_default(),
         },
     }
-}
-
-/// Detects CSV injection: an untrusted model may have labels that a spreadsheet would evaluate.
-fn is_formula(text: &str) -> bool {
-    let text = text.trim_start();
-    text.starts_with('=') || text.starts_with(['+', '-', '@']) && text.contains(['(', '|'])
-}
-
-/// Removes the quote that dlc puts before a formula.
-pub(crate) fn unescape_formula(field: &str) -> &str {
-    field.strip_prefix('\'').filter(|text| is_formula(text)).unwrap_or(field)
 }
 
 pub(crate) fn append_line(buffer: &mut Vec<u8>, fields: impl IntoIterator<Item = String>) {

@@ -2,6 +2,7 @@
 
 use arrow_array::{RecordBatch, make_array};
 use arrow_schema::{Schema as ArrowSchema, SchemaRef};
+use dlc_types::encoding::binary::encoded_size;
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::Precision;
 use dlc_types::source::kept::Slots;
@@ -88,7 +89,7 @@ impl ParquetEncoder {
     pub(crate) fn push(&mut self, schema: &Schema, cells: &Cells) -> Result<(), ParquetError> {
         self.has_uneven_vectors |= !cells.has_vector_lengths(schema);
         let row = Vec::from_iter(schema.fields().map(|field| cells.arrow_value(field)));
-        let bytes = dlc_types::encode(&row).len();
+        let bytes = encoded_size(&row);
         for (value, slots) in row.iter().zip(&self.slots) {
             self.batch_slots += slots.with_elements(value.element_count());
         }

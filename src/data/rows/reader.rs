@@ -121,6 +121,19 @@ impl TableReader {
         embeddings::COLUMNS.iter().all(|name| self.columns().iter().any(|column| column == name))
     }
 
+    /// Returns the version of dlc that has written this Parquet file. Returns `None` if another
+    /// program has written or edited it.
+    pub fn dlc_version(&self) -> Option<&str> {
+        Some(self.header.created_by()?.strip_prefix(crate::parquet_encoder::CREATED_BY)?.trim())
+    }
+
+    /// Returns whether a Parquet file has more rows than dlc has written into it. A concatenation
+    /// keeps only the metadata of its first table.
+    pub fn is_concatenated(&self) -> bool {
+        let written = self.metadata().get("rows").and_then(|rows| rows.parse::<u64>().ok());
+        written.is_some_and(|written| self.header.group_sizes().sum::<u64>() > written)
+    }
+
     /// Returns the number of row groups. The text formats have none.
     pub fn row_groups(&self) -> usize {
         self.header.group_sizes().count()

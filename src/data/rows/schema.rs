@@ -170,7 +170,7 @@ impl Schema {
         })
     }
 
-    /// Drops all but the scalar columns, which make up the job's result file.
+    /// Drops all but the scalar columns.
     pub fn scalars(mut self) -> Schema {
         self.columns.retain(|column| column.kind.is_scalar());
         self

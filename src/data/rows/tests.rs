@@ -196,12 +196,12 @@ fn a_large_parquet_table_is_streamed_in_row_groups() {
 }
 
 #[test]
-fn a_text_table_is_recognized_by_its_schema_and_parquet_by_its_writer() {
+fn only_parquet_names_its_writer() {
     for format in FORMATS {
         let bytes = write_examples(format, classifier(3));
-        assert!(is_table(to_file(&bytes), format, &classifier(3)), "{format:?}");
-        let is_replaceable = is_table(to_file(&bytes), format, &classifier(2));
-        assert_eq!(is_replaceable, format == TableFormat::Parquet, "{format:?}");
+        let reader = TableReader::open(TableFile::in_memory(bytes), format).unwrap();
+        let expected = (format == TableFormat::Parquet).then_some(env!("CARGO_PKG_VERSION"));
+        assert_eq!(reader.dlc_version(), expected);
     }
 }
 

@@ -87,7 +87,7 @@ impl TableLayout {
         self.format
     }
 
-    /// Returns the layout of a job's result file: the scalar columns of `schema`, as CSV.
+    /// Returns the layout of a preview: the scalar columns of `schema`, as CSV.
     pub fn plain_csv(schema: Schema) -> TableLayout {
         TableLayout { format: TableFormat::Csv, schema: schema.scalars() }
     }

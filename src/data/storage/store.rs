@@ -175,6 +175,9 @@ pub enum Skip {
     /// A directory that is empty, apart from hidden entries.
     #[error("empty directory. If it is a share, check that it is mounted")]
     EmptyDirectory,
+    /// A directory, a list or a shard that has content, but no input. Only `--prune` takes notice.
+    #[error("no images")]
+    NoImages,
     /// A directory that matches the glob, although its files do not.
     #[error("a directory. To include its files, end the glob with a slash")]
     MatchedDirectory,
@@ -205,7 +208,7 @@ impl Skip {
     /// it. For example, an empty directory or a broken link may mean that a disk is not mounted.
     pub fn identity_kind(&self) -> Option<IdentityKind> {
         match self {
-            Skip::EmptyDirectory => Some(IdentityKind::EmptyDirectory),
+            Skip::EmptyDirectory | Skip::NoImages => Some(IdentityKind::EmptyDirectory),
             // No run has ever read an input there.
             Skip::Unusable(FileError::NotRegular | FileError::DotsInKey) => None,
             Skip::BrokenLink | Skip::Unusable(_) => Some(IdentityKind::Unusable),
@@ -221,6 +224,7 @@ impl Skip {
             (Skip::NotAnImage | Skip::Shard(_), Some(extension)) => {
                 skipped.files.add(&format!(".{extension}"), &example)
             }
+            (Skip::NoImages, _) => {}
             (Skip::NotAnImage, None) => skipped.files.add("no extension", &example),
             _ => skipped.others.add(&self.to_string(), &example),
         }

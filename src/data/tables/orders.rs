@@ -5,7 +5,7 @@ use dlc_types::job::JobSpec;
 use dlc_types::part_format::PartKind;
 use dlc_types::parts::{PartsSpec, SourceColumns};
 use dlc_types::source::selection::Format;
-use dlc_types::{JobId, LocatedBlob};
+use dlc_types::{JobId, LocatedBlob, NodeId};
 use rangemap::RangeSet;
 
 /// The complete instructions for a job's writer. Each value supersedes the previous value, so it is
@@ -75,4 +75,7 @@ pub struct Completion {
     pub unchanged: u64,
     /// The number of listed directory entries that are not inputs.
     pub skipped: u64,
+    /// A node other than the client's that has listed the dataset. Its copy may lack inputs that
+    /// the user has.
+    pub other_lister: Option<NodeId>,
 }

@@ -30,6 +30,7 @@ use dlc_types::job::OutputSpec;
 use dlc_types::model::ModelRecord;
 use dlc_types::outcome::Outcome;
 use dlc_types::part_format::{PART_BYTES, PartFormat};
+use dlc_types::parts::Identity;
 use dlc_types::parts::SourceColumns;
 use dlc_types::row::Row;
 use dlc_types::{Digest, decode, encode};
@@ -276,9 +277,12 @@ impl PartIndex {
         Header::parse(head, file_bytes)?.parse_index(&head[INDEX_START..])
     }
 
-    /// Returns the true label of each row, or an empty list if no row has one.
-    pub fn into_truths(self) -> Vec<Option<String>> {
-        self.truths
+    /// Iterates over the identity of each row's input, and its true label.
+    pub fn into_inputs(self) -> impl Iterator<Item = (Identity, Option<String>)> {
+        let mut truths = self.truths.into_iter();
+        let spans = self.spans.into_iter();
+        let identities = spans.flat_map(|span| (0..span.rows).map(move |at| span.identity(at)));
+        identities.map(move |identity| (identity, truths.next().flatten()))
     }
 
     /// Adds the inputs' identities and the true labels to the decoded `rows` of its part.

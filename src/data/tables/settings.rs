@@ -44,7 +44,7 @@ impl Settings {
     /// Returns the settings of a new table.
     pub(crate) fn new(orders: &WriterOrders) -> Settings {
         let parts = &orders.parts;
-        let recipe = Recipe::new(&orders.spec, parts);
+        let recipe = Recipe::new(&orders.spec, parts, orders.spec.output.default_scale);
         let (root, dataset) = normalize(orders);
         let tag = hash(
             &json!([recipe.identity, recipe.options, dataset, parts.is_appending]).to_string(),
@@ -79,7 +79,7 @@ impl Settings {
         if self.append && parts.is_pruning {
             return Err(WriteError::PruneAppending);
         }
-        self.change_recipe(Recipe::new(spec, parts), parts)?;
+        self.change_recipe(Recipe::new(spec, parts, self.recipe.default_scale), parts)?;
 
         let (root, dataset) = normalize(orders);
         // The entries of a list have absolute addresses, so its own directory does not matter.

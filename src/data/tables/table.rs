@@ -6,7 +6,7 @@ pub(crate) mod index_reader;
 pub(crate) mod manifest;
 pub(crate) mod table_lease;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use dlc_types::parts::{PartFile, PartName, PartsSummary, RunSummary, SourceColumns};
@@ -117,11 +117,16 @@ pub(crate) struct Table {
 impl Table {
     pub(crate) fn summary(&self, run: Option<RunSummary>) -> PartsSummary {
         let files = Vec::from_iter(self.parts().map(|part| part.file));
+        let with_results =
+            self.parts().filter(|part| part.index.errors.total() < part.index.rows());
+        let records = with_results.filter_map(|part| part.index.model_record.as_ref());
+        let models = BTreeSet::from_iter(records.map(|record| &record.identity));
         PartsSummary {
             rows: self.parts().map(|part| part.index.rows()).sum(),
             errors: self.parts().map(|part| part.index.errors.total()).sum(),
             fingerprint: PartFile::fingerprint(&files),
             run: run.map(Box::new),
+            models: models.into_iter().take(2).cloned().collect(),
             bytes: files.iter().map(|file| file.bytes).sum(),
         }
     }

@@ -28,15 +28,13 @@ pub struct Image {
     pub(crate) encoded: Arc<str>,
     /// The value of the column `metadata`, if the job has that column.
     pub(crate) metadata: Option<Value>,
-    /// Why the row may mislead, such as a damaged file.
-    pub(crate) warning: Option<String>,
 }
 
 impl Image {
     /// Encodes `pixels`, which the decoder has prepared for the model of a
     /// [`Prompt`](crate::Prompt).
-    pub fn new(pixels: &InputImage, metadata: Option<Value>, warning: Option<String>) -> Image {
-        Image { encoded: encode(pixels), metadata, warning }
+    pub fn new(pixels: &InputImage, metadata: Option<Value>) -> Image {
+        Image { encoded: encode(pixels), metadata }
     }
 }
 
@@ -54,6 +52,8 @@ pub(crate) fn input_spec(side: u32) -> InputSpec {
         height: side,
         width: side,
         modes: Modes::ON_WHITE,
+        // As in Pillow's `thumbnail`.
+        prefers_reduced_scale: true,
         steps: vec![Step { resize: Some(scaling), window: None }],
         ..InputSpec::default()
     }

@@ -27,6 +27,7 @@
 
 mod caller;
 mod image;
+mod private_network;
 mod prompt;
 mod queue;
 mod reply;

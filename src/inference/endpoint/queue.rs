@@ -35,8 +35,6 @@ pub struct FinishedCall {
     pub input: u32,
     /// The row, or the reason why there is none.
     pub outcome: Outcome,
-    /// Why the row may mislead.
-    pub warning: Option<String>,
 }
 
 /// What one task collects.

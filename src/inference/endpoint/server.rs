@@ -1,7 +1,8 @@
 //! The server behind an endpoint on this node, and the HTTP request of one call.
 //!
 //! The key goes only to the server's URL. No redirect is followed, a proxy sees only encrypted
-//! traffic, and the key is removed from whatever the server says.
+//! traffic, and the key is removed from whatever the server says. Over plain HTTP, the key stays in
+//! a [private network](crate::private_network).
 
 use std::fmt;
 use std::io::{ErrorKind, Read as _};
@@ -10,8 +11,10 @@ use std::time::Duration;
 
 use dlc_http_client::{HttpConfigError, Proxies};
 use ureq::http::Uri;
+use ureq::unversioned::transport::DefaultConnector;
 use ureq::{Agent, SendBody, Timeout};
 
+use crate::private_network::{PrivateResolver, PublicAddress};
 use crate::prompt::{Body, Request};
 use crate::reply::{BadAnswer, FailureKind, Reply, Response};
 
@@ -139,7 +142,8 @@ impl Server {
     pub fn new(url: BaseUrl, key: Option<Key>, limit: u32) -> Result<Server, ServerError> {
         let uri: Uri = url.0.parse().map_err(|_| ServerError::Url)?;
         let mut proxy = None;
-        if uri.scheme_str() == Some("https") {
+        let is_encrypted = uri.scheme_str() == Some("https");
+        if is_encrypted {
             proxy = Proxies::read(&|name| std::env::var(name).ok()).select(&uri)?;
         }
         let config = dlc_http_client::config(None)?
@@ -150,8 +154,14 @@ impl Server {
             .timeout_global(Some(CALL_TIME_MAX))
             .max_idle_age(IDLE_AGE_MAX)
             .input_buffer_size(BUFFER_BYTES)
-            .output_buffer_size(BUFFER_BYTES);
-        Ok(Server { url, key, limit: limit as usize, agent: config.build().into() })
+            .output_buffer_size(BUFFER_BYTES)
+            .build();
+        let agent = if key.is_some() && !is_encrypted {
+            Agent::with_parts(config, DefaultConnector::new(), PrivateResolver::default())
+        } else {
+            config.into()
+        };
+        Ok(Server { url, key, limit: limit as usize, agent })
     }
 
     pub(crate) fn url(&self) -> &BaseUrl {
@@ -236,6 +246,9 @@ fn explain(error: ureq::Error) -> Reply {
             let reason =
                 format!("has not answered within {} minutes", CALL_TIME_MAX.as_secs() / 60);
             return Reply::failed(FailureKind::TimedOut, reason);
+        }
+        ureq::Error::Other(cause) if cause.is::<PublicAddress>() => {
+            return Reply::failed(FailureKind::Rejected, cause.to_string());
         }
         ureq::Error::BodyExceedsLimit(_) => {
             let reason =

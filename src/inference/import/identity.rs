@@ -6,7 +6,6 @@
 //! | `weights`, `graph` | an ONNX file or an exported module, when it is imported |
 //! | `weights`, `configuration`, `adapters`, `tokenizer` | a checkpoint, when it is exported |
 //! | `preprocessing`, `labels`, `outputs`, `head` | the manifest |
-//! | `decoder` | this release |
 //! | `weights for --each-box`, and so on | the identity of the second model of a chain |
 //! | `weights for --also NAME`, and so on | the identity of an extra model of a bundle |
 //!
@@ -22,7 +21,6 @@ use dlc_model::onnx::Fingerprint;
 use dlc_model::weights::WeightsFile;
 use dlc_types::Digest;
 use dlc_types::model::ModelIdentity;
-use dlc_types::outcome::DECODER_VERSION;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -50,7 +48,6 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
         ("preprocessing".into(), digest_of(&(input, &manifest.mean, &manifest.std))),
         ("labels".into(), digest_of(&(&manifest.labels, json!({})))),
         ("outputs".into(), digest_of(&(outputs, manifest.detector))),
-        ("decoder".into(), DECODER_VERSION.to_string()),
     ]);
     if let Some(head) = &manifest.head {
         aspects.insert("head".into(), digest_of(&(head, Value::Null, Value::Null)));
@@ -60,11 +57,11 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
     ModelIdentity { aspects, ..manifest.source.clone() }
 }
 
-/// Returns one digest of the aspects of a model, or of the first model of a chain or a bundle. It
-/// leaves out the decoder, which is no part of the model. `weights` is as for [`of_model`].
+/// Returns one digest of the aspects of a model, or of the first model of a chain or a bundle.
+/// `weights` is as for [`of_model`].
 pub fn digest_of_first(manifest: &Manifest, weights: Digest) -> String {
     let mut aspects = of_model(manifest, weights).aspects;
-    aspects.retain(|name, _| name != "decoder" && !name.contains(" for --"));
+    aspects.retain(|name, _| !name.contains(" for --"));
     digest_of(&aspects)
 }
 
@@ -96,9 +93,6 @@ fn add_aspects(identity: &mut ModelIdentity, aspects: BTreeMap<String, String>, 
     for (name, value) in aspects {
         identity.aspects.insert(format!("{name} for {option}"), value);
     }
-    // Drop the decoder's version, because a later release may run the combined model that the
-    // cluster stores. `of_model` adds the current version.
-    identity.aspects.retain(|name, _| !name.starts_with("decoder"));
 }
 
 /// Returns the digests of an ONNX file's graph and weights, for [`Manifest::source`].

@@ -16,6 +16,7 @@ use dlc_model::postprocess::OutputRequest;
 use dlc_model::weights::WeightsFile;
 use dlc_types::model::OutputKind;
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::conflict::{Conflict, SETTLE, Source};
 use crate::detectors::{DetectorSettings, Evidence, test_run};
@@ -37,8 +38,8 @@ pub(crate) struct PreparedModel {
     pub(crate) manifest: Manifest,
     /// Tells the user which preprocessing, outputs and labels were assumed.
     pub(crate) note: String,
-    /// Whether a part of the preprocessing is a guess.
-    pub(crate) is_guess: bool,
+    /// If a part of the preprocessing is a guess, the `preprocessor_config.json` that states it.
+    pub(crate) guess: Option<Value>,
     /// Whether the job's options, rather than the model's files, have decided the task or the
     /// output.
     pub(crate) is_chosen: bool,
@@ -56,7 +57,7 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
     let manifest_path = path.with_extension("toml");
     let name = manifest_path.file_name().and_then(OsStr::to_str).unwrap_or_default();
     let text = directory.read_text(name)?.unwrap_or_default();
-    let Interpretation { manifest, mut note, is_guess, is_chosen } =
+    let Interpretation { manifest, mut note, guess, is_chosen } =
         match parse_partial_manifest(&text, name)? {
             Some(settings) => {
                 let mut metadata = ExportMetadata::collect(&graph, &directory)?;
@@ -70,7 +71,7 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
             None => {
                 let note = format!("its manifest is {}", manifest_path.display());
                 let manifest = Manifest::parse(text.as_bytes(), name)?;
-                Interpretation { manifest, note, is_guess: false, is_chosen: false }
+                Interpretation { manifest, note, guess: None, is_chosen: false }
             }
         };
     check_size_input(&graph, &manifest)?;
@@ -85,7 +86,7 @@ pub(crate) fn prepare(path: &Path, request: &OutputRequest) -> Result<PreparedMo
         manifest.input.fit == Fit::Letterbox || !manifest.input.steps.is_empty();
     let file = copies::of_adapted(&cache, &file, onnx::adapt(&content, &graph)?);
     let file = file.map_err(ReadError::from)?;
-    Ok(PreparedModel { path: path.into(), file, manifest, note, is_guess, is_chosen })
+    Ok(PreparedModel { path: path.into(), file, manifest, note, guess, is_chosen })
 }
 
 /// A model's TOML manifest with only the table `detector`, which says how to decode the outputs
@@ -135,7 +136,7 @@ pub(crate) fn check_size_input(graph: &GraphInfo, manifest: &Manifest) -> Result
 struct Interpretation {
     manifest: Manifest,
     note: String,
-    is_guess: bool,
+    guess: Option<Value>,
     is_chosen: bool,
 }
 
@@ -156,11 +157,10 @@ fn derive_manifest(
     if meaning.task.has_map() {
         metadata.guess_stretch();
     }
-    let Preprocessing { mut input, mean, std, mut description, is_guess } =
-        metadata.resolve(graph)?;
+    let Preprocessing { mut input, mean, std, mut description, guess } = metadata.resolve(graph)?;
     // `--task` says what the outputs of an unknown task mean, but not how its images are resized.
     // The task `raw` remains, because `models show` needs it to print a manifest for editing.
-    if (is_guess || metadata.preprocessing.is_empty()) && meaning.task != OutputKind::Raw {
+    if (guess.is_some() || metadata.preprocessing.is_empty()) && meaning.task != OutputKind::Raw {
         ultralytics::check_task(graph)?;
     }
     if let Some(detector) = &mut meaning.detector {
@@ -191,7 +191,7 @@ fn derive_manifest(
         detector: meaning.detector,
         ..Manifest::of_onnx(input, mean, std)
     };
-    Ok(Interpretation { manifest, note, is_guess, is_chosen: meaning.is_chosen })
+    Ok(Interpretation { manifest, note, guess, is_chosen: meaning.is_chosen })
 }
 
 /// Tells a `detector` what its boxes refer to, given its `input`.
@@ -344,6 +344,14 @@ pub enum PrepareError {
     /// The model's input or preprocessing is unsupported.
     #[error(transparent)]
     Input(#[from] InputError),
+    /// Neither the graph nor a file says how images are prepared. Holds the likely settings.
+    #[error(
+        "nothing says how its images are resized and normalized, and a wrong guess would give wrong \
+         rows. Correct these likely settings to match its training, and save them as \
+         preprocessor_config.json beside the ONNX file:\n{0}\nA pixel from 0 to 1 becomes (pixel - \
+         image_mean) / image_std. In Python, `dlc.Model.from_onnx` measures your own function instead"
+    )]
+    UnknownPreprocessing(Value),
     /// Two lists of labels contradict each other.
     #[error("{0}. A file may rename classes, but not reorder their names. {SETTLE}")]
     Labels(Conflict),

@@ -22,6 +22,7 @@ mod classes;
 mod colors;
 mod geometry;
 mod layout;
+mod proposal;
 mod settings;
 mod values;
 mod with_class;
@@ -87,8 +88,8 @@ pub(crate) struct Preprocessing {
     pub(crate) std: Vec<f32>,
     /// Tells the user the steps, and where each comes from or that it is a guess.
     pub(crate) description: String,
-    /// Whether the size or the normalization is a guess.
-    pub(crate) is_guess: bool,
+    /// If the size or the normalization is a guess, the `preprocessor_config.json` that states it.
+    pub(crate) guess: Option<Value>,
 }
 
 /// All that is known about the preprocessing of a model.
@@ -151,12 +152,11 @@ impl Preprocessing {
             colors.source,
         );
         Ok(Preprocessing {
+            guess: proposal::propose(&evidence, &layout, &colors),
             input: layout.value.to_input(channels, &colors.value),
             mean: colors.value.mean,
             std: colors.value.std,
             description,
-            is_guess: matches!(layout.source, Source::Guess(_))
-                || matches!(colors.source, Source::Guess(_)),
         })
     }
 }

@@ -50,17 +50,19 @@ impl ImportedModel {
     }
 
     /// Creates the model for an ONNX file that dlc has not verified. Such a model gets a notice at
-    /// its first use, and at every use if its preprocessing is a guess.
+    /// its first use. It is refused if its preprocessing is a guess.
     fn unverified(
         prepared: PreparedModel,
         name: &str,
         origin: ModelOrigin,
     ) -> Result<Self, ImportError> {
+        if let Some(settings) = prepared.guess {
+            return Err(ImportError::onnx(name, PrepareError::UnknownPreprocessing(settings)));
+        }
         let notice = format!("{name}: {}", prepared.note);
-        let is_guess = prepared.is_guess;
         let mut model = ImportedModel::new(prepared, name, origin)?;
         let subject = [model.origin.to_string().into_bytes(), model.manifest.to_bytes()].concat();
-        let needs_notice = is_guess || export::record_use(Digest::of(&subject));
+        let needs_notice = export::record_use(Digest::of(&subject));
         // With `--verbose`, the same line is printed already.
         if needs_notice && !is_verbose() {
             model.notice = Some(notice);
@@ -190,7 +192,7 @@ fn download_onnx(
         OutputKind::Embedding | OutputKind::Matting | OutputKind::Depth
     );
     let lacks_labels = has_classes && !download.has_label_file();
-    if repository.is_fallback() && (prepared.is_guess || lacks_labels) {
+    if repository.is_fallback() && (prepared.guess.is_some() || lacks_labels) {
         return Err(repository.error(HubError::IncompleteCache).into());
     }
     // The model is named like its repository, or else `OWNER-NAME` if that name is taken. Both

@@ -132,6 +132,9 @@ pub struct Manifest {
     /// key is `layer`.
     #[serde(rename = "layer", default, skip_serializing_if = "Option::is_none")]
     pub head: Option<LinearHead>,
+    /// For a linear probe: what it has learned from, and how well.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub training: Option<Training>,
     /// The digests that identify the checkpoint or ONNX file that the model came from, which the
     /// other fields do not capture. dlc computes them when it imports the model, and ignores the
     /// value in a user's manifest.
@@ -143,6 +146,20 @@ pub struct Manifest {
     /// The extra models of a bundle (`--also`), which run on the same images as the first model.
     /// The other fields describe the first model.
     pub bundle: Option<Box<Bundle>>,
+}
+
+/// The training of a linear probe.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Training {
+    /// The addresses of the dataset, and of its table of embeddings if that was used.
+    pub datasets: Vec<String>,
+    /// The number of images that were classified by a head that had not learned from them.
+    pub held_out: u64,
+    /// How many of those images were classified correctly.
+    pub correct: u64,
+    /// When the probe was trained, in milliseconds since 1970.
+    pub time_ms: u64,
 }
 
 /// The extra models that `--also` runs on the same images as a job's first model.
@@ -222,6 +239,7 @@ impl Manifest {
             text_encoder: None,
             backbone: None,
             head: None,
+            training: None,
             source: ModelIdentity::default(),
             each_box: None,
             bundle: None,

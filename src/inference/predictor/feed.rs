@@ -15,11 +15,10 @@ use crate::decoder::{Decoded, Prepared};
 const BYTES_MIN: usize = 48 << 20;
 /// The capacity of the queue of decoded images per compute thread, in bytes.
 const BYTES_PER_THREAD: usize = 10 << 20;
-
-/// Returns how many bytes of decoded images may wait for a model.
-fn capacity() -> usize {
-    BYTES_MIN.max(BYTES_PER_THREAD * compute_threads::count())
-}
+/// GPUs stay busy across tasks if the node can hold the next two rounds of each of two jobs.
+const ROUNDS_AHEAD: usize = 4;
+/// The limit on the memory for those rounds, in bytes.
+const ROUNDS_BYTES_MAX: usize = 1 << 30;
 
 /// Decoded images, each with its index.
 pub type Batch = Vec<(u32, Prepared)>;
@@ -45,6 +44,8 @@ struct State {
 /// Collects decoded images in any order, and hands them to a [`Pass`](crate::Pass) in batches.
 pub struct Feed {
     batch_size: usize,
+    /// How many bytes of decoded images may wait for the model.
+    capacity: usize,
     opened: Instant,
     state: Mutex<State>,
     has_batch: Condvar,
@@ -56,8 +57,20 @@ impl Feed {
     /// Creates an open feed. `drained` needs a capacity of 1, and gets a message whenever the feed
     /// may have [room](Feed::room) again.
     pub fn new(batch_size: usize, drained: Sender<()>) -> Feed {
-        let opened = Instant::now();
-        Feed { batch_size, opened, state: Mutex::default(), has_batch: Condvar::new(), drained }
+        Feed {
+            batch_size,
+            capacity: BYTES_MIN.max(BYTES_PER_THREAD * compute_threads::count()),
+            opened: Instant::now(),
+            state: Mutex::default(),
+            has_batch: Condvar::new(),
+            drained,
+        }
+    }
+
+    /// Makes room for [`ROUNDS_AHEAD`] rounds of `round_bytes`. A round is one batch for each GPU.
+    pub(crate) fn with_room_for_rounds(self, round_bytes: usize) -> Feed {
+        let wanted = round_bytes.saturating_mul(ROUNDS_AHEAD).min(ROUNDS_BYTES_MAX);
+        Feed { capacity: self.capacity.max(wanted), ..self }
     }
 
     /// Returns the number of images for which the model waits before it starts.
@@ -67,7 +80,7 @@ impl Feed {
 
     /// Returns how many more bytes of decoded images may wait. The producer must pause at 0.
     pub fn room(&self) -> usize {
-        capacity().saturating_sub(self.state.lock().bytes)
+        self.capacity.saturating_sub(self.state.lock().bytes)
     }
 
     /// Adds a decoded image, or its failure. `index` identifies the image in the results. Does not
@@ -106,7 +119,7 @@ impl Feed {
     /// Returns whether [`Feed::take`] can return. A full feed gives a partial batch, because its
     /// producer has paused.
     fn is_ready(&self, state: &State) -> bool {
-        state.is_closed || state.images.len() >= self.batch_size || state.bytes >= capacity()
+        state.is_closed || state.images.len() >= self.batch_size || state.bytes >= self.capacity
     }
 
     /// Blocks until a batch is ready, and removes it. Returns `None` once the feed is closed and

@@ -69,6 +69,7 @@ mod quarantine;
 mod region_input;
 mod regions;
 mod views;
+mod warning;
 
 pub use self::checks::CandidateChecks;
 pub use self::feed::Feed;
@@ -77,6 +78,7 @@ pub use self::model::{LoadedModel, RowSize, RowSpec};
 pub use self::pass::{Pass, PassResult, PassTimes};
 pub use self::predictor::{ImageFile, Predictor, Row};
 pub use self::quarantine::Quarantine;
+pub use self::warning::Warning;
 
 #[cfg(test)]
 mod tests;

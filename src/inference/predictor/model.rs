@@ -231,23 +231,24 @@ impl LoadedModel {
     }
 
     /// Returns how a job prepares its images.
-    pub fn decode_spec(&self, Decoding { scale, has_metadata }: Decoding) -> DecodeSpec {
+    pub fn decode_spec(&self, decoding: Decoding) -> DecodeSpec {
+        let Decoding { scale, default_scale, has_metadata } = decoding;
+        let view_spec = |model: &LoadedModel, is_full_decode| {
+            let mut input = model.manifest.input.clone();
+            input.is_full_decode |= is_full_decode;
+            input.prefers_reduced_scale = default_scale.is_reduced(self.precision);
+            ViewSpec { model: model.name.clone(), input }
+        };
         let is_tiled = scale == DecodingScale::Tiled;
         let mut views = Vec::new();
         if !is_tiled {
-            views.push(self.view_spec(scale == DecodingScale::Full));
+            views.push(view_spec(self, scale == DecodingScale::Full));
         }
         for LoadedExtra { model, spec } in &self.extras {
-            views.push(model.view_spec(spec.output.is_full_decode));
+            views.push(view_spec(model, spec.output.is_full_decode));
         }
         let has_regions = is_tiled || self.each_box.is_some();
         DecodeSpec { views: views.into(), is_tiled, has_regions, has_metadata }
-    }
-
-    fn view_spec(&self, is_full_decode: bool) -> ViewSpec {
-        let mut input = self.manifest.input.clone();
-        input.is_full_decode |= is_full_decode;
-        ViewSpec { model: self.name.clone(), input }
     }
 
     /// Returns the postprocessor that turns this model's tensors into the rows of `spec`.
@@ -368,6 +369,13 @@ impl LoadedModel {
         let values = used.map(|output| estimate_length(output, &manifest.input));
         let by_outputs = (OUTPUT_VALUES_MAX / values.fold(1, u64::saturating_add)).max(1) as usize;
         self.placement().batch_size.min(by_outputs)
+    }
+
+    /// Returns the size of the decoded images of one full batch for each GPU, or 0 on the CPU.
+    pub(crate) fn gpu_round_bytes(&self, spec: &RowSpec) -> usize {
+        let placement = self.placement();
+        let gpus = if placement.is_on_gpu { placement.runners } else { 0 };
+        gpus * self.batch_size_max(spec) * self.manifest.input.len()
     }
 
     /// Returns a batch size that divides `image_count` images evenly, so that all of the model's

@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
-use dlc_image::Warning;
 use dlc_model::postprocess::StopSignal;
 use dlc_os::compute_threads;
 use dlc_types::failure::{Failure, Fault};
@@ -21,6 +20,7 @@ use crate::feed::{Batch, Feed};
 use crate::model::{FailedBatch, LoadedModel, PassContext, RowSize, RowSpec, blame_image};
 use crate::quarantine::Quarantine;
 use crate::regions::Regions;
+use crate::warning::Warning;
 
 /// The number of batches in flight per model subprocess. The subprocess computes one batch while
 /// this process postprocesses the previous batch and sends the next.
@@ -127,7 +127,8 @@ impl Pass {
         image_count: usize,
         drained: Sender<()>,
     ) -> Pass {
-        let feed = Arc::new(Feed::new(model.batch_size(image_count, &spec), drained));
+        let feed = Feed::new(model.batch_size(image_count, &spec), drained);
+        let feed = Arc::new(feed.with_room_for_rounds(model.gpu_round_bytes(&spec)));
         Pass {
             model,
             feed,
@@ -337,7 +338,6 @@ impl Pass {
         for (index, image) in batch {
             regions.inputs.extend(image.regions.map(|input| (index, input)));
             let Some(view) = image.view else { continue };
-            result.warnings.extend(view.warning.map(|warning| (index, warning)));
             indices.push(index);
             views.push(view);
         }

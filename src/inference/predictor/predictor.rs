@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
-use dlc_image::Warning;
 use dlc_model::backend::{BackendError, BackendLoader};
 use dlc_model::manifest::Manifest;
 use dlc_model::weights::WeightsFile;
@@ -23,6 +22,7 @@ use crate::feed::Feed;
 use crate::model::{LoadedModel, RowSpec};
 use crate::pass::{Pass, PassResult};
 use crate::quarantine::Quarantine;
+use crate::warning::Warning;
 
 /// The number of files in flight per decoding thread: one file is decoded while another waits.
 const FILES_PER_THREAD: usize = 2;

@@ -11,13 +11,15 @@
 
 use std::sync::Arc;
 
-use dlc_image::{DecodedImage, Geometry, Warning};
+use dlc_image::{DecodedImage, Geometry};
 use dlc_model::postprocess::detection::tiles::Tiles;
 use dlc_model::postprocess::detection::{DEFAULT_THRESHOLD, Detections};
 use dlc_model::postprocess::{StopSignal, detection, schema};
 use dlc_rows::Schema;
 use dlc_types::job::OutputSpec;
 use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX};
+
+use crate::warning::Warning;
 
 /// The maximum number of boxes in all tiles of an image before they are merged. A row has room for
 /// about a tenth of this number.

@@ -170,7 +170,6 @@ impl<'a> Regions<'a> {
             // An inner error fails only this tile or crop. An outer error fails the whole image.
             match view {
                 Ok(Ok(view)) => {
-                    owner.warning = owner.warning.or(view.warning);
                     step.regions.push((index, None));
                     step.views.push(view.into());
                 }

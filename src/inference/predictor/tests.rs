@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
-use dlc_image::{InputImage, Warning};
+use dlc_image::InputImage;
 use dlc_model::backend::{Backend, BackendError, BackendLoader, Backends, Placement};
 use dlc_model::manifest::{Bundle, ExtraModel, Manifest};
 use dlc_model::postprocess::{OutputRequest, embedding};
@@ -359,14 +359,6 @@ fn a_pass_that_has_used_up_its_memory_begins_no_batch_and_keeps_all_its_rows() {
     assert_eq!(result.outcomes.len(), computed.into_inner());
     // Each of the two runners has two batches in flight.
     assert!((4..=16).contains(&result.outcomes.len()), "{} rows", result.outcomes.len());
-}
-
-#[test]
-fn a_warning_comes_with_its_row() {
-    let files = [image(15), b"P5 1 1 65535\n\x0f\xff".into()];
-    let rows = predict(&mut FakeLoader::default(), &files).unwrap();
-    assert_eq!(rows[0].outcome, rows[1].outcome);
-    assert_eq!([rows[0].warning, rows[1].warning], [None, Some(Warning::TwelveBit)]);
 }
 
 #[test]

@@ -36,6 +36,10 @@ use std::process::ExitCode;
 
 use test_support::parts::run_parts;
 
+/// A node decodes with this allocator, so decoding alone is measured with it too.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     run_parts(&[
         ("accuracy", accuracy::measure),

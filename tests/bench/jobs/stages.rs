@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dlc_datasets::{Listing, Source};
-use dlc_image::prepare;
+use dlc_image::{InputSpec, prepare};
 use dlc_types::Rng;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
@@ -66,7 +66,7 @@ fn measure_pixels(photographs: &[Vec<u8>]) {
     // This crop has the same pixels of a photograph, and needs no resizing.
     let unresized = input_spec(375, 358);
     // At an eighth of the scale, each block is one pixel. Little but entropy decoding is left.
-    let eighth = input_spec(8, 1);
+    let eighth = InputSpec { prefers_reduced_scale: true, ..input_spec(8, 1) };
     let mut times = [Duration::ZERO; 3];
     for file in photographs {
         for (time, input) in times.iter_mut().zip([&whole, &unresized, &eighth]) {

@@ -14,9 +14,9 @@ use crate::encoding::binary::{DecodeError, decode_large, decode_start, encode};
 
 /// The version of the binary layout that this program writes. All kinds of stored values have this
 /// one version, because they have Rust types in common.
-pub const VERSION: u8 = 5;
-/// The layout of the previous release, and the oldest layout in which a [`Stored`] value is read.
-const PREVIOUS_VERSION: u8 = 4;
+pub const VERSION: u8 = 6;
+/// The oldest layout in which a [`Stored`] value is read.
+const OLDEST_VERSION: u8 = 4;
 
 thread_local! {
     /// The version that [`in_version`] is decoding. Serde has no parameter to pass it down.
@@ -73,9 +73,9 @@ where
     T::deserialize(deserializer)
 }
 
-/// Returns whether `bytes` are a [`Stored`] value from before the previous release.
+/// Returns whether `bytes` are a [`Stored`] value that is too old to be read.
 pub fn is_outdated(bytes: &[u8]) -> bool {
-    matches!(bytes, [_, _, _, 1..PREVIOUS_VERSION, ..])
+    matches!(bytes, [_, _, _, 1..OLDEST_VERSION, ..])
 }
 
 /// Identifies a kind of stored value.
@@ -93,7 +93,7 @@ pub enum FormatError {
     /// The value does not begin with the tag of the format with this name.
     #[error("it is not a {0}")]
     OtherContent(&'static str),
-    /// A release before the previous release has written the value.
+    /// The value is older than any that this release reads.
     #[error(
         "it is a {} of release 0.{found}, which this release no longer reads: write out what you \
          need with that release, or run the job again",
@@ -132,23 +132,23 @@ pub trait Stored: Serialize + DeserializeOwned {
         encode(&(Self::FORMAT.tag, VERSION, self))
     }
 
-    /// Returns whether `digest` is the digest of this value, as this or the previous release has
-    /// stored it. The type's layout must be the same in both releases.
+    /// Returns whether `digest` is the digest of this value, as this or an earlier release has
+    /// stored it. The type's layout must be the same in all of them.
     fn has_digest(&self, digest: Digest) -> bool {
         let digest_in = |version| Digest::of(&encode(&(Self::FORMAT.tag, version, self)));
-        digest == digest_in(VERSION) || digest == digest_in(PREVIOUS_VERSION)
+        (OLDEST_VERSION..=VERSION).rev().any(|version| digest == digest_in(version))
     }
 
-    /// Decodes the result of [`Stored::to_stored`], by this or the previous release.
+    /// Decodes the result of [`Stored::to_stored`], by this or an earlier release.
     ///
     /// # Errors
     /// The bytes are something else, have an unknown version, or are damaged.
     fn from_stored(bytes: &[u8]) -> Result<Self, FormatError> {
         match bytes.strip_prefix(&Self::FORMAT.tag).and_then(<[u8]>::split_first) {
-            Some((&version @ (PREVIOUS_VERSION | VERSION), body)) => {
+            Some((&version @ OLDEST_VERSION..=VERSION, body)) => {
                 Ok(in_version(version, || decode_large(body))?)
             }
-            Some((&found @ 1..PREVIOUS_VERSION, _)) => {
+            Some((&found @ 1..OLDEST_VERSION, _)) => {
                 Err(FormatError::Outdated { format: Self::FORMAT, found })
             }
             Some((&found, _)) => Err(FormatError::UnknownVersion { format: Self::FORMAT, found }),
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn a_newer_value_is_refused_with_both_versions() {
         let error = Counts::from_stored(b"cnt\x09\x07").unwrap_err().to_string();
-        assert!(error.contains("count of version 9, but this program reads version 5"), "{error}");
+        assert!(error.contains("count of version 9, but this program reads version 6"), "{error}");
     }
 
     #[test]

@@ -60,8 +60,8 @@ pub enum IdentityKind {
     /// A skipped entry that may hide inputs, such as a broken link. It is like `Unread`, but a
     /// completed run leaves no error row for it.
     Unusable,
-    /// A directory without entries, which may lack its mount. It matters only to `--prune`, and a
-    /// completed run leaves no error row for it.
+    /// A directory, a list or a shard without inputs, which may lack its mount or its content. It
+    /// matters only to `--prune`, and a completed run leaves no error row for it.
     EmptyDirectory,
 }
 

@@ -49,6 +49,9 @@ pub struct Run {
     /// The format in which earlier runs have read the dataset. See
     /// [`Opened::earlier_format`](crate::parts::Opened::earlier_format).
     pub earlier_format: Option<Format>,
+    /// Whether the job has `--prune`, and so must know of each place that may have lost its inputs.
+    #[serde(deserialize_with = "crate::encoding::stored::since::<6, _, _>")]
+    pub is_pruning: bool,
 }
 
 impl Selection {
@@ -60,6 +63,11 @@ impl Selection {
     /// Returns how many inputs the limit allows after the first `listed`.
     pub fn room_after(&self, listed: u64) -> usize {
         self.limit.map_or(usize::MAX, |limit| limit.get().saturating_sub(listed) as usize)
+    }
+
+    /// Returns whether this run may remove the rows of an earlier run.
+    pub fn is_pruning(&self) -> bool {
+        self.run.is_some_and(|run| run.is_repeated && run.is_pruning)
     }
 
     /// Returns whether an earlier run may have rows for some inputs.

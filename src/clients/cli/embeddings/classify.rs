@@ -5,12 +5,14 @@ use std::time::Instant;
 use dlc_client::jobs::request::JobRequest;
 use dlc_client::{Client, ErrorKind, jobs, registry};
 use dlc_datasets::SavedTable;
+use dlc_evaluation::Obstacle;
 use dlc_messages::client::PublishedModel;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess;
 use dlc_model::postprocess::classification::LabelSet;
 use dlc_model::postprocess::{OutputRequest, classification};
 use dlc_os::progress;
+use dlc_os::terminal::notice;
 use dlc_rows::EmbeddingRow;
 use dlc_types::job::OutputSpec;
 use dlc_types::metrics::accuracy::Accuracy;
@@ -68,12 +70,16 @@ pub(crate) fn run(
     let out = check_options(arguments)?;
     let path = TablePath::new(out, caller)?;
     let labels = arguments.labels.as_deref().map(labels::parse).transpose()?;
-    let table = EmbeddingTable::open_finished(&arguments.request.dataset)?;
+    let table = EmbeddingTable::open_finished(&arguments.request.dataset, true)?;
+    if let Some(warning) = table.job.vanished {
+        notice(&format!("warning: {warning}"));
+    }
     if path.file().is_some() {
         table.check_output(out)?;
     }
     let classifier = Classifier::new(client, &table, &arguments.request, labels)?;
     let output = path.open(postprocess::schema(&classifier.spec))?;
+    let addresses = table.addresses(client)?;
     let started = Instant::now();
     let (written, Counts { accuracy, omissions }) = classifier.write(&table, output, caller)?;
 
@@ -85,7 +91,9 @@ pub(crate) fn run(
     });
     times.add_to(&mut json);
     let mut text = summary::of_file(None, &written, times);
-    add_counted_accuracy(&accuracy, &mut text, &mut json);
+    let obstacle = table.job.vanished.map(Obstacle::Vanished);
+    let training = classifier.manifest.training.as_ref().map(|training| (training, &addresses[..]));
+    add_counted_accuracy(&accuracy, obstacle, training, &mut text, &mut json);
     finish_file(written, errors, text, json, caller)
 }
 
@@ -204,7 +212,7 @@ impl Classifier {
             writer.record_labels(self.labels());
             writer.record_options(&self.spec);
             writer.record_model(Some(&record));
-            writer.describe_coverage(0, !table.job.is_unfinished && !table.job.lacks_manifest);
+            writer.describe_coverage(0, !table.job.is_unfinished);
         });
         Ok((written?, counts))
     }

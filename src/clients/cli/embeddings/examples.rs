@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dlc_client::registry::linear_probes::Backbone;
 use dlc_client::{Client, ErrorKind};
-use dlc_datasets::Match;
+use dlc_datasets::{LOST_LABELS, Match};
 use dlc_evaluation::linear_probe::{Example, Validation};
 use dlc_evaluation::report::render_probe;
 use dlc_model::vector::normalize;
@@ -13,7 +13,8 @@ use dlc_rows::EmbeddingRow;
 use dlc_types::ModelName;
 use dlc_types::source::address::redact;
 
-use super::EmbeddingTable;
+use super::report_images::ReportImages;
+use super::{EmbeddingTable, Versions};
 use crate::CommandError;
 use crate::error::Failure;
 use crate::jobs::evaluate::LabelledDataset;
@@ -41,7 +42,8 @@ impl EmbeddingTable {
     }
 
     /// Returns the results that have a true label, in the table itself or else in `dataset`. Adds
-    /// the classes of the error rows to `expected`, the classes that must have examples.
+    /// the classes of the error rows to `expected`, the classes that must have examples, and the
+    /// identities of the results to `versions`.
     ///
     /// # Errors
     /// The table is unreadable, no row has a true label, or a row has several.
@@ -49,12 +51,16 @@ impl EmbeddingTable {
         &self,
         dataset: Option<&LabelledDataset>,
         expected: &mut BTreeSet<String>,
+        versions: &mut Versions,
     ) -> Result<Vec<Example>, CommandError> {
         let mut matcher = dataset.map(|dataset| dataset.truth().matcher());
         let mut examples = Vec::new();
         let mut skipped = Skipped::default();
         let visit = |rows: Vec<EmbeddingRow>| {
-            for EmbeddingRow { file, truth, embedding } in rows {
+            for EmbeddingRow { file, truth, identity, embedding } in rows {
+                if let Err(cause) = &embedding {
+                    check_error_row(&file, cause)?;
+                }
                 let truth = match matcher.as_mut().map(|matcher| matcher.match_row(&file)) {
                     None => truth,
                     Some(Match::Input(truth)) => truth.map(String::from),
@@ -70,6 +76,7 @@ impl EmbeddingTable {
                     (Some(truth), Ok(mut embedding)) => {
                         // A linear head takes unit vectors.
                         normalize(&mut embedding);
+                        versions.extend(identity.map(|identity| (file.clone(), identity)));
                         examples.push(Example { file, truth, embedding });
                     }
                     (None, Ok(_)) => skipped.unlabelled += 1,
@@ -122,14 +129,20 @@ impl EmbeddingTable {
         &self,
         name: &ModelName,
         dataset: Option<LabelledDataset>,
+        versions: Versions,
         validation: &Validation,
     ) -> Result<String, CommandError> {
         let mut images = match dataset {
-            Some(dataset) => Some(dataset.into_images()),
-            None => self.open_images(None, None)?,
+            Some(dataset) => ReportImages::Named(dataset.into_images()),
+            None => self.open_images(None, None, versions)?,
         };
         Ok(render_probe(&mut images, &self.summary(name.as_str()), validation))
     }
+}
+
+/// Refuses to train if the `cause` of an error row means that other rows lack their true labels.
+pub(crate) fn check_error_row(file: &str, cause: &str) -> Result<(), CommandError> {
+    if cause == LOST_LABELS { Err(ExamplesError::LostLabels(redact(file)).into()) } else { Ok(()) }
 }
 
 /// The numbers of the rows that are no examples.
@@ -159,6 +172,8 @@ impl Skipped {
 /// Why a linear probe cannot be trained on a table.
 #[derive(Debug, thiserror::Error)]
 enum ExamplesError {
+    #[error("cannot train, because of {0}: {LOST_LABELS}")]
+    LostLabels(String),
     #[error(
         "{0} holds no true labels: add `--dataset DATASET`, with the labelled images from which the \
          table was computed"

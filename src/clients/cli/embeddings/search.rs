@@ -12,6 +12,7 @@ use dlc_model::linear::LinearHead;
 use dlc_model::postprocess::embedding;
 use dlc_predictor::RowSpec;
 use dlc_rows::EmbeddingRow;
+use dlc_types::parts::Identity;
 use dlc_types::source::address::redact;
 use dlc_types::text::positive;
 use serde_json::{Value, json};
@@ -95,12 +96,21 @@ impl SearchArguments {
         embed_query: impl FnOnce(&EmbeddingTable) -> Result<Vec<f32>, CommandError>,
     ) -> Result<CommandOutput, CommandError> {
         let report = self.report.as_deref().map(ReportFile::open).transpose()?;
-        let table = EmbeddingTable::open(&self.table)?;
+        let table = EmbeddingTable::open(&self.table, self.model.is_some())?;
+        table.check_current()?;
+        table.warn_if_unfinished();
         self.report.iter().try_for_each(|path| table.check_output(path))?;
         let head = LinearHead::of_query(embed_query(&table)?);
-        let hits = find_hits(&table, &head, self.top.get())?;
+        let (hits, identities): (Vec<_>, Vec<_>) =
+            find_hits(&table, &head, self.top.get())?.into_iter().unzip();
         if let Some(report) = report {
-            let mut images = table.open_images(self.dataset.as_deref(), self.column.as_deref())?;
+            let versions = hits.iter().zip(identities);
+            let versions = versions.filter_map(|(hit, found)| Some((hit.file.clone(), found?)));
+            let mut images = table.open_images(
+                self.dataset.as_deref(),
+                self.column.as_deref(),
+                versions.collect(),
+            )?;
             let summary = table.summary(table.model.recorded().name());
             let query = self.text.as_ref().or(self.like.as_ref()).expect("clap requires a query");
             report.write(&render_hits(&mut images, &summary, query, &hits))?;
@@ -113,9 +123,7 @@ impl SearchArguments {
 
 /// Embeds `text` with `model`, or else with the model that `table` records.
 fn embed(table: &str, model: Option<&str>, text: &str) -> Result<Vec<f32>, CommandError> {
-    // SigLIP 2 was trained on lower case. The tokenizers of CLIP and SigLIP convert a text
-    // themselves.
-    let texts = [text.to_lowercase()];
+    let texts = [text.into()];
     let mut embeddings = match model {
         Some(model) => embed_text::embed_for_model(model, &texts)?,
         None => embed_text::embed_for_table(table, &texts)?,
@@ -123,24 +131,31 @@ fn embed(table: &str, model: Option<&str>, text: &str) -> Result<Vec<f32>, Comma
     Ok(embeddings.remove(0))
 }
 
+/// A hit, and the identity of its image if the table records that.
+type FoundRow = (Hit, Option<Identity>);
+
 /// Returns the `count` results of `table` to which `head` gives the highest cosines, best first.
 fn find_hits(
     table: &EmbeddingTable,
     head: &LinearHead,
     count: usize,
-) -> Result<Vec<Hit>, CommandError> {
+) -> Result<Vec<FoundRow>, CommandError> {
     let score = |rows: Vec<EmbeddingRow>| {
-        let results = rows.into_iter().filter_map(|row| Some((row.file, row.embedding.ok()?)));
+        let results = rows
+            .into_iter()
+            .filter_map(|row| Some(((row.file, row.identity), row.embedding.ok()?)));
         let (files, embeddings): (Vec<_>, Vec<_>) = results.unzip();
         let cosines = head.apply(&Vec::from_iter(embeddings.iter().map(Vec::as_slice)));
         let mut hits = Vec::new();
-        for ((file, embedding), cosine) in files.into_iter().zip(&embeddings).zip(cosines) {
+        for (((file, identity), embedding), cosine) in
+            files.into_iter().zip(&embeddings).zip(cosines)
+        {
             let Some(cosine) = cosine else {
                 let actual = embedding.len();
                 let expected = head.weights.ncols();
                 return Err(TableError::Length { table: table.name.clone(), actual, expected });
             };
-            hits.push(Hit { file, cosine: cosine[0].clamp(-1.0, 1.0) });
+            hits.push((Hit { file, cosine: cosine[0].clamp(-1.0, 1.0) }, identity));
         }
         keep_best(&mut hits, count);
         Ok(hits)
@@ -158,9 +173,9 @@ fn find_hits(
     Ok(best)
 }
 
-fn keep_best(hits: &mut Vec<Hit>, count: usize) {
+fn keep_best(hits: &mut Vec<FoundRow>, count: usize) {
     // The sort is stable, so ties keep their order.
-    hits.sort_by(|a, b| b.cosine.total_cmp(&a.cosine));
+    hits.sort_by(|(a, _), (b, _)| b.cosine.total_cmp(&a.cosine));
     hits.truncate(count);
 }
 

@@ -4,15 +4,15 @@ use std::fs::File;
 use std::io::{self, Write};
 
 use dlc_client::jobs::{IfIncomplete, JobResults, ResultsError, Rows};
-use dlc_client::{Client, jobs};
-use dlc_os::atomic_file::AtomicFile;
+use dlc_client::{Client, ErrorKind, jobs};
 use dlc_os::terminal;
-use dlc_rows::{Schema, TableLayout, TableWriter};
+use dlc_rows::{Schema, TableError, TableFormat, TableLayout, TableWriter};
 use dlc_types::model::ModelKey;
 use dlc_types::row::Row;
 use dlc_types::{FileName, JobId};
 use serde_json::{Value, json};
 
+use crate::error::Failure;
 use crate::output::output_file;
 use crate::output::table_output::{EncodeError, TablePath};
 use crate::{Caller, CommandError, CommandOutput, command_output};
@@ -60,7 +60,7 @@ pub(crate) fn download_csv(
             terminal::notice(&format!(
                 "warning: job {job} has not ended, so the table is incomplete: `wait {job}` first"
             ));
-            write_csv(jobs::rows_so_far(client, job)?, None, local)?
+            write_csv(job, jobs::rows_so_far(client, job)?, None, local)?
         }
         results => write_final_csv(results?, local)?,
     };
@@ -84,7 +84,7 @@ fn write_final_csv(results: JobResults, local: &str) -> Result<Value, CommandErr
     if !results.summary.is_complete {
         warn_of_missing_rows(results.summary.job);
     }
-    write_csv(results.rows, Some(0), local)
+    write_csv(results.summary.job, results.rows, Some(0), local)
 }
 
 fn warn_of_missing_rows(job: JobId) {
@@ -101,12 +101,21 @@ fn warn_of_vanished(rows: &Rows) {
 
 /// Writes `rows` to the file `local`, and returns the file's `--json` object for `get`. `version`
 /// is 0 for an ended job, and `None` while the job runs.
-fn write_csv(rows: Rows, version: Option<u64>, local: &str) -> Result<Value, CommandError> {
-    let target = AtomicFile::new(local)?;
+fn write_csv(
+    job: JobId,
+    rows: Rows,
+    version: Option<u64>,
+    local: &str,
+) -> Result<Value, CommandError> {
+    let layout = match TableLayout::new(TableFormat::Csv, rows.schema.clone()) {
+        Err(TableError::NestedInCsv(column)) => return Err(UnfitForCsv { job, column }.into()),
+        layout => layout?,
+    };
+    // `get` replaces its destination as `cp` does, unless that is a table with the user's edits.
+    let target = output_file::prepare(local, |_| true)?;
     warn_of_vanished(&rows);
     let file = HashedFile { file: target.create()?, hasher: blake3::Hasher::new() };
-    let mut table =
-        TableWriter::new(file, TableLayout::plain_csv(rows.schema.clone()), &rows.model);
+    let mut table = TableWriter::new(file, layout, &rows.model);
     for row in rows {
         let row = row?;
         table.write_row(&row).map_err(|error| target.error(error))?;
@@ -115,6 +124,23 @@ fn write_csv(rows: Rows, version: Option<u64>, local: &str) -> Result<Value, Com
     output_file::commit(&target, &file)?;
     let digest = hasher.finalize().to_string();
     Ok(json!({ "version": version, "bytes": hasher.count(), "digest": digest }))
+}
+
+/// A job has a column that `get JOB.csv` would have to leave out.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "CSV cannot hold the column `{column}` of job {job}: run `results {job} FILE.parquet`, or name a \
+     file that ends in .jsonl"
+)]
+struct UnfitForCsv {
+    job: JobId,
+    column: String,
+}
+
+impl Failure for UnfitForCsv {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
 }
 
 /// Computes the digest of what is written to a file.

@@ -112,12 +112,18 @@ fn read_input() -> Result<Vec<String>, EmbedTextError> {
     json::parse(&input, JsonKind::Message).map_err(|error| EmbedTextError::Input(error.into()))
 }
 
+/// SigLIP 2 was trained on lower case, but its tokenizer keeps capitals. The tokenizers of CLIP and
+/// SigLIP convert a text themselves.
+fn in_lower_case(texts: &[String]) -> Vec<String> {
+    texts.iter().map(|text| text.to_lowercase()).collect()
+}
+
 /// Embeds `texts` with a model on Hugging Face or in a directory.
 pub(crate) fn embed_for_model(
     model: &str,
     texts: &[String],
 ) -> Result<Vec<Vec<f32>>, CommandError> {
-    Ok(dlc_import::embed_texts(model, texts).map_err(ClientError::from)?)
+    Ok(dlc_import::embed_texts(model, &in_lower_case(texts)).map_err(ClientError::from)?)
 }
 
 /// Embeds `texts` with the model that has computed `table`.
@@ -133,6 +139,7 @@ pub(crate) fn embed_for_table(
         _ => EmbedTextError::UnclearModel(error),
     })?;
     let table = table.to_string();
+    let texts = &in_lower_case(texts);
     // The user has not typed this name, and the table may come from a stranger.
     let announce = |model: &str| notice(&format!("{table} was computed by {model}"));
     let (model, embeddings) = match recorded {

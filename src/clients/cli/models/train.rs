@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use dlc_client::jobs::{IfIncomplete, PreparedJob};
 use dlc_client::registry::linear_probes::{Backbone, find_backbone, is_taken};
@@ -19,6 +19,7 @@ use dlc_evaluation::report::render_probe;
 use dlc_evaluation::{RowsSummary, linear_probe};
 use dlc_messages::client::PublishedModel;
 use dlc_messages::scheduler::{JobCommand, JobControl};
+use dlc_model::manifest::Training;
 use dlc_model::postprocess::{OutputRequest, embedding};
 use dlc_os::terminal;
 use dlc_os::terminal::{counted, notice};
@@ -30,7 +31,9 @@ use dlc_types::source::selection::{Format, Selection};
 use dlc_types::{FileName, JobId, ModelName};
 use serde_json::{Value, json};
 
-use crate::embeddings::EmbeddingTable;
+use super::training_data;
+use crate::embeddings::examples::check_error_row;
+use crate::embeddings::{EmbeddingTable, Versions};
 use crate::error::Failure;
 use crate::jobs::evaluate::{LabelledDataset, class_json, mistake_json, text};
 use crate::jobs::infer::UsageError;
@@ -108,21 +111,31 @@ fn train_on_table(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let started = Instant::now();
-    let table = EmbeddingTable::open_finished(table_name)?;
+    let table = EmbeddingTable::open_finished(table_name, options.model.is_some())?;
+    // The rows of vanished inputs match no image of a dataset, and so are no examples.
+    if options.labelled_dataset.is_none() {
+        table.check_current()?;
+    }
     options.report.iter().try_for_each(|path| table.check_output(path))?;
     let list = |dataset| LabelledDataset::list(dataset, options.column.as_deref());
     let dataset = options.labelled_dataset.as_deref().map(list).transpose()?;
     let mut expected = BTreeSet::new();
-    let images = table.read_examples(dataset.as_ref(), &mut expected)?;
+    let mut versions = Versions::default();
+    let images = table.read_examples(dataset.as_ref(), &mut expected, &mut versions)?;
     let examples = Examples::new(table_name, images, &expected)?;
     let backbone = table.backbone(client, name, options.model.as_deref())?;
     if is_taken(client, name)? {
         confirm_replacement(name, caller.prompt)?;
     }
-    let (_, validation) = fit(client, name, table_name, &backbone, &examples)?;
+    let mut addresses = table.addresses(client)?;
+    if let Some(dataset) = &dataset {
+        addresses.push(training_data::address(client, dataset.address())?);
+    }
+    let source = ExampleSource { name: table_name, addresses };
+    let (_, validation) = fit(client, name, source, &backbone, &examples, caller.node)?;
     let seconds = started.elapsed().as_secs_f64();
     if let Some(report) = report {
-        report.write(&table.render_probe(name, dataset, &validation)?)?;
+        report.write(&table.render_probe(name, dataset, versions, &validation)?)?;
     }
     describe(name, &examples, &validation, seconds)
 }
@@ -139,6 +152,11 @@ fn train_on_images(
     // The classes that must still have examples once the images are embedded.
     let mut expected = check_local_dataset(dataset, &selection)?;
     let inputs = resolve(client, dataset, selection, caller.node)?;
+    let mut source = ExampleSource { name: dataset, addresses: Vec::new() };
+    // Every list on standard input has the same address.
+    if dataset != dataset::STDIN {
+        source.addresses.push(training_data::address(client, &inputs.name)?);
+    }
     let mut backbone = find_backbone(client, name, options.model.as_deref())?;
     if !options.keep_crop {
         backbone.remove_crop();
@@ -154,7 +172,7 @@ fn train_on_images(
     // The embeddings are an intermediate result, which would otherwise stay replicated in SDFS.
     files::delete(client, &FileName::for_job_results(job))?;
     let examples = Examples::new(dataset, images, &expected)?;
-    let (probe, validation) = fit(client, name, dataset, &backbone, &examples)?;
+    let (probe, validation) = fit(client, name, source, &backbone, &examples, caller.node)?;
     let seconds = started.elapsed().as_secs_f64();
     if let Some(report) = report {
         // The report is about the probe, and not about its backbone.
@@ -165,20 +183,44 @@ fn train_on_images(
     describe(name, &examples, &validation, seconds)
 }
 
-/// Validates a linear probe, fits it to all `examples`, and publishes it as the model `name`.
+/// The dataset or the table that has the examples.
+struct ExampleSource<'a> {
+    /// The argument, as the user has typed it.
+    name: &'a str,
+    /// See [`Training::datasets`].
+    addresses: Vec<String>,
+}
+
+/// Validates a linear probe, fits it to all `examples`, and stores it as the model `name`.
 fn fit(
     client: &mut Client,
     name: &ModelName,
-    dataset: &str,
+    source: ExampleSource,
     backbone: &Backbone,
     examples: &Examples,
+    node: NodeKind,
 ) -> Result<(PublishedModel, Validation), CommandError> {
     let validation = linear_probe::validate(examples)?;
     if let Some(warning) = validation.warning() {
         notice(&warning);
     }
     let head = linear_probe::fit(examples);
-    let probe = backbone.publish_probe(client, name, dataset, examples.classes.clone(), head)?;
+    let training = Training {
+        datasets: source.addresses,
+        held_out: validation.evaluation.labelled(),
+        correct: validation.evaluation.correct(),
+        time_ms: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+    };
+    let labels = examples.classes.clone();
+    let (probe, manifest) =
+        backbone.publish_probe(client, name, source.name, labels, head, training)?;
+    match saved_linear_probes::save(&manifest) {
+        // A cluster keeps the probe. But an older saved probe would stand in for it elsewhere.
+        Err(error) if node == NodeKind::Lasting && !saved_linear_probes::names().contains(name) => {
+            notice(&format!("{name} is published, but lasts only as long as the cluster: {error}"));
+        }
+        saved => saved?,
+    }
     Ok((probe, validation))
 }
 
@@ -298,7 +340,7 @@ fn read_examples(
     client: &mut Client,
     job: JobId,
     expected: &mut BTreeSet<String>,
-) -> Result<Vec<Example>, ClientError> {
+) -> Result<Vec<Example>, CommandError> {
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
     let mut examples = Vec::new();
@@ -310,7 +352,10 @@ fn read_examples(
             (Some(truth), Ok(embedding)) => examples.push(Example { file, truth, embedding }),
             (None, Ok(_)) => unlabelled += 1,
             // The user has seen the error rows when the job ended.
-            (truth, Err(_)) => expected.extend(truth),
+            (truth, Err(cause)) => {
+                check_error_row(&file, cause)?;
+                expected.extend(truth);
+            }
         }
     }
     if unlabelled > 0 {

@@ -1,14 +1,17 @@
 //! The accuracy with which `infer` ends, or why a dataset with true labels gets none.
 
-use dlc_client::{Client, jobs};
+use dlc_client::{Client, ClientError, jobs, registry};
 use dlc_evaluation::metrics::describe_accuracy;
-use dlc_evaluation::{RowsSummary, classification};
+use dlc_evaluation::{Obstacle, RowsSummary, classification};
 use dlc_messages::client::{JobInfo, JobSummary};
+use dlc_model::manifest::Training;
 use dlc_os::terminal::notice;
 use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::model::ModelOrigin;
 use dlc_types::parts::PartsSummary;
 use serde_json::{Value, json};
 
+use crate::models::training_data::{self, Overlap};
 use crate::output::report::StoredJob;
 
 /// A table that has rows of earlier runs is read again for its accuracy only up to these sizes,
@@ -22,6 +25,8 @@ struct Score {
     labelled: u64,
     /// Whether the dataset has classes that the model cannot predict.
     has_unknown_classes: bool,
+    /// Whether the counts are those of the training, because the model has learned these rows.
+    is_of_training: bool,
 }
 
 /// Why a job has no [`Score`].
@@ -29,12 +34,19 @@ enum NoScore {
     /// The job has run no classifier, or has found no true labels.
     NoLabels,
     OtherClasses,
-    /// The table has rows from before `--allow-change model`.
-    OtherModel,
+    Unrepresentative(Obstacle),
+    /// The model has learned from some of the images.
+    TrainingImages,
     /// The table has rows of earlier runs, and is too large to read again.
     LargeTable,
     /// The rows of earlier runs cannot be evaluated, for this reason.
     Unreadable(String),
+}
+
+impl From<ClientError> for NoScore {
+    fn from(error: ClientError) -> NoScore {
+        NoScore::Unreadable(error.to_string())
+    }
 }
 
 impl NoScore {
@@ -44,7 +56,8 @@ impl NoScore {
             NoScore::OtherClasses => "the model lacks most of the dataset's classes, which \
                                       `evaluate` names"
                 .into(),
-            NoScore::OtherModel => "the table has rows of another model".into(),
+            NoScore::Unrepresentative(obstacle) => obstacle.to_string(),
+            NoScore::TrainingImages => "the model was trained on images of this dataset".into(),
             NoScore::LargeTable => "the table has rows of earlier runs, and is too large to read \
                                     again here. `evaluate` reads all rows"
                 .into(),
@@ -60,16 +73,67 @@ pub(crate) fn add_accuracy(
     text: &mut String,
     json: &mut Value,
 ) {
-    add_score(score(client, ended), text, json);
+    let score = score(client, ended).and_then(|score| match find_training(client, &ended.info)? {
+        Some((training, address)) => account_for_training(score, &training, &[address]),
+        None => Ok(score),
+    });
+    add_score(score, text, json);
 }
 
-/// Adds the `accuracy` that a command has counted itself, like [`add_accuracy`].
-pub(crate) fn add_counted_accuracy(accuracy: &Accuracy, text: &mut String, json: &mut Value) {
-    add_score(to_score(Some(accuracy).filter(|accuracy| accuracy.labelled > 0)), text, json);
+/// Adds the `accuracy` that a command has counted itself, like [`add_accuracy`]. `training` is that
+/// of the model, with the addresses of the command's dataset.
+pub(crate) fn add_counted_accuracy(
+    accuracy: &Accuracy,
+    obstacle: Option<Obstacle>,
+    training: Option<(&Training, &[String])>,
+    text: &mut String,
+    json: &mut Value,
+) {
+    let score = to_score(Some(accuracy).filter(|accuracy| accuracy.labelled > 0));
+    let score = score.and_then(|score| match (obstacle, training) {
+        (Some(obstacle), _) => Err(NoScore::Unrepresentative(obstacle)),
+        (None, Some((training, addresses))) => account_for_training(score, training, addresses),
+        (None, None) => Ok(score),
+    });
+    add_score(score, text, json);
+}
+
+/// Returns the training of the job's model if `train` has made it, and the address of the job's
+/// dataset.
+fn find_training(
+    client: &mut Client,
+    info: &JobInfo,
+) -> Result<Option<(Training, String)>, ClientError> {
+    let probe = registry::published(client)?.into_iter().find(|entry| {
+        let origin = &entry.model.origin;
+        entry.model.digest == info.digest
+            && matches!(origin, ModelOrigin::LinearProbe { .. } | ModelOrigin::Composite(_))
+    });
+    let Some(probe) = probe else { return Ok(None) };
+    let Some(training) = registry::read_manifest(client, &probe)?.training else { return Ok(None) };
+    Ok(Some((training, training_data::address(client, &info.dataset)?)))
+}
+
+/// Replaces the `score` of a model on its own training data.
+fn account_for_training(
+    score: Score,
+    training: &Training,
+    addresses: &[String],
+) -> Result<Score, NoScore> {
+    match Overlap::find(training, addresses) {
+        Overlap::None => Ok(score),
+        Overlap::Partial => Err(NoScore::TrainingImages),
+        Overlap::Same => Ok(Score {
+            correct: training.correct,
+            labelled: training.held_out,
+            has_unknown_classes: false,
+            is_of_training: true,
+        }),
+    }
 }
 
 fn add_score(score: Result<Score, NoScore>, text: &mut String, json: &mut Value) {
-    let Score { correct, labelled, has_unknown_classes } = match score {
+    let Score { correct, labelled, has_unknown_classes, is_of_training } = match score {
         Ok(score) => score,
         Err(cause) => {
             json["accuracy"] = Value::Null;
@@ -80,7 +144,13 @@ fn add_score(score: Result<Score, NoScore>, text: &mut String, json: &mut Value)
         }
     };
     json["accuracy"] = json!(correct as f64 / labelled as f64);
-    *text += &format!("\n{}", describe_accuracy(correct, labelled, "labelled image"));
+    json["accuracy_is_of_training"] = json!(is_of_training);
+    if is_of_training {
+        let accuracy = describe_accuracy(correct, labelled, "held-out image");
+        *text += &format!("\n{accuracy} when the model was trained on this dataset");
+    } else {
+        *text += &format!("\n{}", describe_accuracy(correct, labelled, "labelled image"));
+    }
     if has_unknown_classes {
         notice(
             "warning: the model lacks some of the dataset's classes, so their images count as wrong \
@@ -110,6 +180,7 @@ fn to_score(accuracy: Option<&Accuracy>) -> Result<Score, NoScore> {
         correct: accuracy.correct,
         labelled: accuracy.labelled,
         has_unknown_classes: accuracy.has_unknown_classes(),
+        is_of_training: false,
     })
 }
 
@@ -126,23 +197,22 @@ fn reread_score(
         return counted_score(info).and(Err(NoScore::LargeTable));
     }
     // The table is complete, so the command does not fail if the rows cannot be read.
-    let results = jobs::results(client, info.job);
-    let stored = &results.map_err(|error| NoScore::Unreadable(error.to_string()))?.summary;
-    let summary = RowsSummary::of_job(stored);
+    let stored = &jobs::results(client, info.job)?.summary;
+    let mut summary = RowsSummary::of_job(stored);
+    // The obstacle is worth a mention only if the rows have true labels.
+    let obstacle = summary.obstacle.take();
     let evaluation = classification::evaluate(&mut StoredJob { client, summary: stored }, &summary)
         .map_err(|error| NoScore::Unreadable(error.to_string()))?
         .ok_or(NoScore::NoLabels)?;
-    if classification::has_rows_of_other_model(&summary, &evaluation) {
-        return Err(NoScore::OtherModel);
+    if let Some(obstacle) = obstacle {
+        return Err(NoScore::Unrepresentative(obstacle));
     }
     classification::accuracy(&summary, &evaluation).ok_or(NoScore::OtherClasses)?;
-    if let Some(warning) = stored.vanished_warning() {
-        notice(&format!("warning: the accuracy covers all rows. {warning}"));
-    }
     let unknown = classification::unknown_labels(&evaluation, &summary.classes);
     Ok(Score {
         correct: evaluation.correct(),
         labelled: evaluation.labelled(),
         has_unknown_classes: !unknown.is_empty(),
+        is_of_training: false,
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! dlc's cache directory records the digest of each output, which shows whether an existing file is
 //! an unedited output. A file has no record if another machine has written it, or if the cache is
-//! gone. It is then judged by its content, which does not show that a user has corrected a label.
+//! gone. Only Parquet then proves its origin, because a program that edits it leaves its own name.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
@@ -21,23 +21,15 @@ use crate::error::Failure;
 /// The directory in the cache that has the digest of each output.
 const RECORDS: &str = "outputs";
 
-/// What the cache knows about an existing file.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// dlc has written the file, and nobody has edited it since.
-    Recorded,
-    Unknown,
-}
-
 /// Checks that an output can be written to `path`, and returns the target to write later. Leaves no
-/// file behind, because a listing of the dataset could find it. `is_output` returns whether an
-/// existing file is an earlier output, which may be replaced.
+/// file behind, because a listing of the dataset could find it. `may_replace` decides about an
+/// existing file that has no record.
 ///
 /// # Errors
 /// The path is not writable, or names a file of the user's.
 pub(crate) fn prepare(
     path: &str,
-    is_output: impl FnOnce(File, Origin) -> bool,
+    may_replace: impl FnOnce(&Path) -> bool,
 ) -> Result<AtomicFile, CommandError> {
     let _watch = progress::watch(path.as_ref());
     let target = AtomicFile::new(path)?;
@@ -53,13 +45,11 @@ pub(crate) fn prepare(
         }
         let recorded =
             record_path(resolved).and_then(|record| std::fs::read_to_string(record).ok());
-        let origin = match recorded {
-            None => Origin::Unknown,
-            Some(_) if recorded == digest(resolved) => Origin::Recorded,
+        match recorded {
+            None if may_replace(resolved) => {}
+            None => return Err(OutputFileError::ForeignOutput(path.into()).into()),
+            Some(_) if recorded == digest(resolved) => {}
             Some(_) => return Err(OutputFileError::OutputEdited(path.into()).into()),
-        };
-        if !File::open(resolved).is_ok_and(|file| is_output(file, origin)) {
-            return Err(OutputFileError::ForeignOutput(path.into()).into());
         }
     }
     // Test that the directory is writable.
@@ -107,9 +97,9 @@ fn digest(path: &Path) -> Option<String> {
 /// Why an existing file is not replaced.
 #[derive(Debug, thiserror::Error)]
 enum OutputFileError {
-    /// The output would replace an unrelated file.
+    /// The output would replace a file that dlc cannot prove to have written.
     #[error(
-        "{0} exists, and is not an earlier output of this kind: name another file, or remove it"
+        "{0} exists, and is not an earlier output that dlc has recorded here: name another file, or remove it"
     )]
     ForeignOutput(PathBuf),
     /// The output would replace results that a table has collected.

@@ -1,9 +1,8 @@
 //! `--report PAGE.html`, of `infer`, `evaluate`, `train` and `search`.
 
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 
 use dlc_client::{Client, jobs};
-use dlc_evaluation::report::SIGNATURE;
 use dlc_evaluation::{EndedJob, EvaluationError, RowsSummary, Thumbnails, report};
 use dlc_messages::results::ResultSummary;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
@@ -19,16 +18,12 @@ use crate::output::output_file;
 pub(crate) struct ReportFile(AtomicFile);
 
 impl ReportFile {
-    /// Checks `path`, before any long work. Only an earlier report may be replaced.
+    /// Checks `path`, before any long work. Only an earlier output may be replaced.
     ///
     /// # Errors
-    /// The path is not writable, or names an existing file that is not an unedited report.
+    /// The path is not writable, or names an existing file that is not an unedited output.
     pub(crate) fn open(path: &str) -> Result<ReportFile, CommandError> {
-        let target = output_file::prepare(path, |mut file, _| {
-            let mut start = [0; SIGNATURE.len()];
-            file.read_exact(&mut start).is_ok() && start == SIGNATURE.as_bytes()
-        })?;
-        Ok(ReportFile(target))
+        Ok(ReportFile(output_file::prepare(path, |_| false)?))
     }
 
     /// Writes the report of an ended job.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_client::jobs::JobResults;
 use dlc_client::{ClientError, ErrorKind};
+use dlc_datasets::SavedTable;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::signals::Interruptible;
 use dlc_os::{links, parent, progress};
@@ -16,7 +17,7 @@ use dlc_types::model::ModelKey;
 use dlc_types::row::Row;
 
 use crate::error::Failure;
-use crate::output::output_file::{self, Origin};
+use crate::output::output_file;
 use crate::{Caller, CommandError};
 
 /// The path that means standard output.
@@ -81,9 +82,7 @@ impl<'a> TablePath<'a> {
     pub(crate) fn check(&self, schema: Schema) -> Result<(), CommandError> {
         TableLayout::new(self.format, schema)?;
         if self.kind == PathKind::File {
-            output_file::prepare(self.path, |file, origin| {
-                origin == Origin::Recorded || dlc_rows::may_be_table(file, self.format)
-            })?;
+            self.prepare_file()?;
         }
         Ok(())
     }
@@ -94,20 +93,25 @@ impl<'a> TablePath<'a> {
     /// The format cannot hold the columns, or the destination is not writable, or is an existing
     /// file other than an unedited table that dlc has written.
     pub(crate) fn open(self, schema: Schema) -> Result<TableOutput, CommandError> {
-        TableLayout::new(self.format, schema.clone())?;
+        TableLayout::new(self.format, schema)?;
         let destination = match self.kind {
             PathKind::Stdout => Destination::Stdout,
             PathKind::Pipe => {
                 Destination::Pipe { path: self.path.into(), pipe: open_pipe(self.path)? }
             }
-            PathKind::File => {
-                let is_table = |file, origin| {
-                    origin == Origin::Recorded || dlc_rows::is_table(file, self.format, &schema)
-                };
-                Destination::File(output_file::prepare(self.path, is_table)?.into())
-            }
+            PathKind::File => Destination::File(self.prepare_file()?.into()),
         };
         Ok(TableOutput { format: self.format, destination })
+    }
+
+    fn prepare_file(&self) -> Result<AtomicFile, CommandError> {
+        output_file::prepare(self.path, |path| {
+            let is_of_dlc = |table: SavedTable| {
+                table.newest().read(|reader| Ok(reader.dlc_version().is_some()))
+            };
+            self.format == TableFormat::Parquet
+                && SavedTable::open(&path.to_string_lossy()).and_then(is_of_dlc).unwrap_or(false)
+        })
     }
 }
 

@@ -10,12 +10,24 @@ use crate::error::Failure;
 
 /// Maximum number of labels in a user's list.
 const LABELS_MAX: usize = 1_000;
+/// What separates the labels of a list.
+const SEPARATORS: [char; 4] = [',', ';', '，', '、'];
 
 /// Why the argument of `--labels` is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum LabelsError {
     #[error("{0} is a file, but its name does not end in .txt: rename it")]
     Extension(PathBuf),
+    #[error(
+        "there is no file {0}: name a .txt file with one label per line, or list the labels, \
+         as in --labels \"rose, tulip\""
+    )]
+    Missing(PathBuf),
+    #[error(
+        "{0} has only one line, which would be one label with commas: put each label on a \
+         line of its own"
+    )]
+    OneLine(PathBuf),
     #[error("cannot read {path}: {cause}")]
     Read { path: PathBuf, cause: io::Error },
     #[error("{0} is not valid UTF-8: save it as UTF-8")]
@@ -45,17 +57,33 @@ pub(crate) fn parse(argument: &str) -> Result<Vec<String>, LabelsError> {
         let text =
             std::fs::read(path).map_err(|cause| LabelsError::Read { path: path.into(), cause })?;
         let text = String::from_utf8(text).map_err(|_| LabelsError::NotUtf8(path.into()))?;
-        trim(text.trim_start_matches('\u{feff}').lines())
+        let labels = trim(text.trim_start_matches('\u{feff}').split(['\n', '\r']));
+        if matches!(&labels[..], [only] if only.contains(SEPARATORS)) {
+            return Err(LabelsError::OneLine(path.into()));
+        }
+        labels
     } else if path.is_file() {
         return Err(LabelsError::Extension(path.into()));
+    } else if !argument.contains(SEPARATORS) && looks_like_path(argument) {
+        return Err(LabelsError::Missing(path.into()));
     } else {
-        trim(argument.split([',', ';', '，', '、']))
+        trim(argument.split(SEPARATORS))
     };
     if !(1..=LABELS_MAX).contains(&labels.len()) {
         return Err(LabelsError::Count { argument: argument.into(), count: labels.len() });
     }
     labels.iter().try_for_each(|label| check_label(label))?;
     Ok(labels)
+}
+
+/// Returns whether a single label is more likely the mistyped name of a file.
+fn looks_like_path(label: &str) -> bool {
+    let is_extension = |text: &str| {
+        (2..=6).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphabetic())
+    };
+    label.rsplit_once('.').is_some_and(|(_, extension)| is_extension(extension))
+        || label.rsplit_once('/').is_some_and(|(parent, _)| Path::new(parent).is_dir())
+        || label.starts_with(['/', '~'])
 }
 
 fn trim<'a>(labels: impl Iterator<Item = &'a str>) -> Vec<String> {
@@ -74,7 +102,12 @@ mod tests {
         let labels = ["a large, yellow sunflower", "E = mc²", "[sic]", "not sure"];
         std::fs::write(&path, format!("\u{feff}{}\n", labels.join("\r\n\r\n"))).expect("written");
         assert_eq!(parse(&path).expect("valid"), labels);
-        for invalid in ["", " , ", "nowhere.txt", "a\tb"] {
+        std::fs::write(&path, "red, green, blue\n").expect("written");
+        assert!(matches!(parse(&path), Err(LabelsError::OneLine(_))));
+        for valid in ["St. Bernard", "AC/DC", "node.js,", "size 1.5"] {
+            assert_eq!(parse(valid).expect("valid").len(), 1);
+        }
+        for invalid in ["", " , ", "nowhere.txt", "a\tb", "./wrods", "wrods.csv", "/no/words"] {
             assert!(parse(invalid).is_err(), "{invalid:?}");
         }
     }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use dlc_datasets::LABELS_FILE;
 use dlc_messages::datasets::DatasetFile;
 use dlc_os::{atomic_file, links};
+use dlc_rows::FormulaEscape;
 use dlc_transport::pull::PullError;
 use dlc_types::{FileName, FileRole, LocatedBlob};
 use indicatif::ProgressBar;
@@ -196,7 +197,10 @@ impl LabelTable {
         self.matches_subdirectories &= truth == file.split_once('/').map(|(first, _)| first);
         if let Some(label) = truth {
             self.has_labels = true;
-            self.rows.write_record([file, label]).expect("a vector accepts any row");
+            let cells = [FormulaEscape::Path.apply(file), FormulaEscape::Text.apply(label)];
+            self.rows
+                .write_record(cells.iter().map(|cell| cell.as_bytes()))
+                .expect("a vector accepts any row");
         }
     }
 

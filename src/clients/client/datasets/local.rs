@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use dlc_datasets::{Labels, LabelsError, is_labels_file, local_images};
 use dlc_image::{Format, ImageError};
-use dlc_messages::datasets::DATASET_FILES_MAX;
+use dlc_messages::datasets::{DATASET_FILES_MAX, UploadOrigin};
 use dlc_storage::names::has_image_extension;
 use dlc_storage::{Entry, EntryKind, FileError, Root, RootError, SourceError};
 use dlc_types::source::listing::RelativePath;
@@ -33,6 +33,7 @@ pub struct LocalDataset {
     /// The prefix that turns a relative path into an SDFS name: `NAME/`, or an empty string.
     pub(super) prefix: String,
     pub(super) files: Vec<LocalFile>,
+    pub(super) origin: UploadOrigin,
 }
 
 #[derive(Debug)]
@@ -82,7 +83,7 @@ impl LocalDataset {
             return Err(DatasetError::NoImages(directory.into()));
         }
         let prefix = format!("{name}/");
-        LocalDataset::new(directory, name, prefix, candidates)
+        LocalDataset::new(directory, name, prefix, candidates, origin(directory, None, limit))
     }
 
     /// Selects the first `limit` files in `directory` that match `pattern`, in natural order. They
@@ -100,7 +101,8 @@ impl LocalDataset {
         let candidates = find_matching(directory, pattern, limit)?;
         let dataset = parse_name(name.unwrap_or(pattern).as_ref())?;
         let prefix = if name.is_some() { format!("{dataset}/") } else { String::new() };
-        LocalDataset::new(directory, dataset, prefix, candidates)
+        let origin = origin(directory, Some(pattern), limit);
+        LocalDataset::new(directory, dataset, prefix, candidates, origin)
     }
 
     fn new(
@@ -108,6 +110,7 @@ impl LocalDataset {
         name: FileName,
         prefix: String,
         candidates: Vec<Candidate>,
+        origin: UploadOrigin,
     ) -> Result<LocalDataset, DatasetError> {
         if candidates.len() > DATASET_FILES_MAX {
             return Err(DatasetError::TooManyFiles(directory.into()));
@@ -143,6 +146,7 @@ impl LocalDataset {
             absent_files,
             prefix,
             files,
+            origin,
         })
     }
 
@@ -158,6 +162,15 @@ impl LocalDataset {
 
     pub(super) fn path_of(&self, file: &LocalFile) -> PathBuf {
         self.directory.join(&file.name.as_str()[self.prefix.len()..])
+    }
+}
+
+fn origin(directory: &Path, pattern: Option<&str>, limit: usize) -> UploadOrigin {
+    let real = directory.canonicalize().unwrap_or(directory.into());
+    UploadOrigin {
+        directory: real.to_string_lossy().into(),
+        pattern: pattern.map(Into::into),
+        limit: (limit < usize::MAX).then_some(limit),
     }
 }
 

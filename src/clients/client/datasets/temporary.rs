@@ -143,7 +143,11 @@ impl TemporaryDataset {
 
     fn upload(&self, client: &mut Client) -> Result<(), ClientError> {
         let upload = DatasetUpload { name: self.name.clone(), id: client.next_request_id() };
-        client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed: true })?;
+        client.change(DatasetCommand::Begin {
+            upload: upload.clone(),
+            is_prefixed: true,
+            origin: None,
+        })?;
         let total = self.files.len();
         let files = (0..total).map(|index| Ok(self.read(index)));
         append(

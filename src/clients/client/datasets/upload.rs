@@ -11,9 +11,9 @@ use dlc_types::source::omissions::Skipped;
 use dlc_types::{Blob, BlobId, FileName, Version};
 use indicatif::ProgressBar;
 
-use super::LocalDataset;
 use super::local::LocalFile;
 use super::pages::Cursor;
+use super::{LocalDataset, comparison};
 use crate::transfer::{self, Content};
 use crate::{Client, ClientError, ask};
 
@@ -39,19 +39,21 @@ pub struct UploadReport {
 /// clears it after the last one.
 ///
 /// # Errors
-/// A file cannot be read or changes while it is read, another upload under this name begins, or a
-/// transfer or request fails. An existing dataset is unchanged, unless the last request has taken
-/// effect without a reply.
+/// The upload would delete the files of another directory, a file cannot be read or changes while
+/// it is read, another upload under this name begins, or a transfer or request fails. An existing
+/// dataset is unchanged, unless the last request has taken effect without a reply.
 pub fn upload(
     client: &mut Client,
     dataset: &LocalDataset,
     bar: &ProgressBar,
 ) -> Result<UploadReport, ClientError> {
+    comparison::check_replacement(client, dataset)?;
     let upload = DatasetUpload { name: dataset.name.clone(), id: client.next_request_id() };
     let is_prefixed = !dataset.prefix.is_empty();
+    let origin = Some(dataset.origin.clone());
     // Register the unfinished dataset before storing its files. Otherwise a job could take its name
     // for a pattern over SDFS file names, and run on only the files stored so far.
-    client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed })?;
+    client.change(DatasetCommand::Begin { upload: upload.clone(), is_prefixed, origin })?;
     let pattern = if is_prefixed { &dataset.prefix } else { dataset.name.as_str() };
     let stored = find_stored(client, pattern)?;
     let open = |file: &LocalFile| {

@@ -10,7 +10,7 @@ use dlc_import::ImportError;
 use dlc_messages::client::PublishedModel;
 use dlc_messages::scheduler::JobCommand;
 use dlc_model::linear::LinearHead;
-use dlc_model::manifest::{InputSpec, Manifest, Resize};
+use dlc_model::manifest::{InputSpec, Manifest, Resize, Training};
 use dlc_model::postprocess;
 use dlc_model::postprocess::OutputRequest;
 use dlc_os::terminal::notice;
@@ -147,7 +147,7 @@ impl Backbone {
     }
 
     /// Stores the backbone with a new `head` for these `labels` in the cluster, as the model
-    /// `name`. Also saves the head in this user's data directory.
+    /// `name`. Returns it with its manifest, which the caller should [save](saved_linear_probes::save).
     ///
     /// `trained_on` names the training dataset, and is only shown to users.
     ///
@@ -160,12 +160,13 @@ impl Backbone {
         trained_on: &str,
         labels: Vec<String>,
         head: LinearHead,
-    ) -> Result<PublishedModel, ClientError> {
+        training: Training,
+    ) -> Result<(PublishedModel, Manifest), ClientError> {
         let task = OutputKind::Classification;
-        let manifest = Manifest { task, labels, head: Some(head), ..self.manifest_for(name) };
+        let (head, training) = (Some(head), Some(training));
+        let manifest = Manifest { task, labels, head, training, ..self.manifest_for(name) };
         let probe = self.publish(client, &manifest, Some(trained_on.into()))?;
-        saved_linear_probes::save(&manifest);
-        Ok(probe)
+        Ok((probe, manifest))
     }
 
     /// Returns the manifest of the linear probe `name`, except for its head.
@@ -177,6 +178,7 @@ impl Backbone {
             backbone: original.backbone.or_else(|| Some(reference(&self.published).into())),
             input: self.input.clone(),
             text_encoder: None,
+            training: None,
             ..original
         }
     }

@@ -28,16 +28,13 @@ fn file(name: &ModelName) -> Option<PathBuf> {
     Some(directory()?.join(name.file("toml")))
 }
 
-/// Saves a linear probe's manifest, which contains its head, in the user's data directory. A
-/// failure only prints a notice.
-pub(crate) fn save(manifest: &Manifest) {
-    let name = &manifest.name;
-    let write = |directory: PathBuf| {
-        Ok(atomic_file::write(directory.join(name.file("toml")), &manifest.to_bytes())?)
-    };
-    if let Err(error) = writable_directory().and_then(write) {
-        notice(&format!("{name} is published, but lasts only as long as the cluster: {error}"));
-    }
+/// Saves a linear probe's manifest, which contains its head, in the user's data directory.
+///
+/// # Errors
+/// There is no such directory, or the file cannot be written.
+pub fn save(manifest: &Manifest) -> Result<(), ClientError> {
+    let file = writable_directory()?.join(manifest.name.file("toml"));
+    Ok(atomic_file::write(file, &manifest.to_bytes())?)
 }
 
 /// Checks that [`save`] can write to the user's data directory.
@@ -99,26 +96,39 @@ pub(crate) fn publish(
     // The weights are a new export of the same checkpoint, so refer to them from now on.
     if manifest.weights_digest() != Some(weights.blob.digest) {
         manifest.digest = Some(weights.blob.digest.to_string());
-        save(&manifest);
+        // The old file stays valid, so a failure only repeats the comparison of the checkpoints.
+        let _ = save(&manifest);
     }
     let origin = ModelOrigin::LinearProbe { trained_on: None };
     let weights = ModelContent::Stored(weights);
     super::publish(client, &manifest, weights, Vec::new(), origin, IfTaken::Replace).map(Some)
 }
 
-/// Warns if a linear probe in the cluster differs from this user's saved probe of the same name, as
-/// happens after training again on another cluster or without a cluster.
-pub(super) fn warn_if_different(PublishedModel { model, manifest, .. }: &PublishedModel) {
-    let name = &model.name;
-    if let ModelOrigin::LinearProbe { .. } = model.origin
+/// Compares a linear probe in the cluster with this user's saved probe of the same name. They
+/// differ after training again on another cluster or without a cluster.
+///
+/// # Errors
+/// The probes differ, and the cluster's is not known to be the newer one.
+pub(super) fn check_current(
+    client: &mut Client,
+    published: &PublishedModel,
+) -> Result<(), ClientError> {
+    let name = &published.model.name;
+    if let ModelOrigin::LinearProbe { .. } = published.model.origin
         && let Some(Ok(saved)) = file(name).map(|file| Manifest::read(&file))
-        && Digest::of(&saved.to_bytes()) != manifest.blob.digest
+        && Digest::of(&saved.to_bytes()) != published.manifest.blob.digest
     {
-        notice(&format!(
-            "warning: the cluster's {name} differs from the probe that you have trained last: \
-             `train {name}` publishes yours"
-        ));
+        let stored = super::read_manifest(client, published)?;
+        let time = |probe: &Manifest| probe.training.as_ref().map(|training| training.time_ms);
+        if (&saved.head, &saved.labels) == (&stored.head, &stored.labels) {
+            return Ok(());
+        }
+        if time(&saved) >= time(&stored) {
+            return Err(SavedLinearProbeError::OutdatedInCluster(name.clone()).into());
+        }
+        notice(&format!("the cluster's {name} is newer than the one that you have trained"));
     }
+    Ok(())
 }
 
 /// Locates the weights that `probe` was trained on, and stores its backbone in the cluster if
@@ -155,6 +165,12 @@ enum SavedLinearProbeError {
         "cannot publish {0}, because the weights of its backbone have changed: train {0} again"
     )]
     BackboneChanged(ModelName),
+    /// The cluster has another linear probe of this name, which the user may mean to have replaced.
+    #[error(
+        "the cluster's {0} differs from the one that you have trained last: run `train {0}` to \
+         publish yours, or use another name for it"
+    )]
+    OutdatedInCluster(ModelName),
     /// Neither `XDG_DATA_HOME` nor `HOME` is set.
     #[error(
         "cannot save trained models (there is no home directory): set XDG_DATA_HOME to a writable \
@@ -184,7 +200,7 @@ enum SavedLinearProbeError {
 impl OperationError for SavedLinearProbeError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::BackboneChanged(..) => ErrorKind::Conflict,
+            Self::BackboneChanged(..) | Self::OutdatedInCluster(..) => ErrorKind::Conflict,
             Self::NoDataDirectory | Self::ProbesUnwritable { .. } | Self::DeleteProbe { .. } => {
                 ErrorKind::Internal
             }

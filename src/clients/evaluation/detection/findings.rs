@@ -4,11 +4,13 @@ use dlc_os::terminal::counted;
 
 use super::precision::DETECTIONS_MAX;
 use super::{
-    Annotations, ClassPrecision, Comparison, Metrics, Mismatches, Overview, Pitfalls,
-    THRESHOLD_MAX, Tally, drawn_confidence_min, threshold,
+    Annotations, ClassPrecision, Comparison, Metrics, Mismatches, Overview, Pitfalls, Tally,
+    Withheld, drawn_confidence_min,
 };
 use crate::spelling::list_labels;
 use crate::summary::RowsSummary;
+
+const IN_PIXELS: &str = "`bbox` must be [x, y, width, height] in pixels";
 
 /// Says how much a job without annotations has detected.
 pub fn overview_headline(summary: &RowsSummary, overview: &Overview) -> String {
@@ -35,9 +37,14 @@ pub fn ratio(value: impl Into<Option<f64>>) -> String {
 
 /// Returns the first line of the evaluation.
 pub fn headline(comparison: &Comparison) -> String {
-    match comparison.metrics.map {
-        Some(map) => format!("mAP: {} (COCO, IoU 0.50 to 0.95)", ratio(map)),
-        None => "No mAP: the evaluated images have no annotated objects.".into(),
+    match (&comparison.withheld, comparison.metrics.map) {
+        (Some(Withheld::HighThreshold(threshold)), _) => format!(
+            "No mAP: the rows have only boxes with a confidence of at least {threshold}. For the \
+             mAP, run `infer` with `--threshold 0 --out FILE.parquet`."
+        ),
+        (Some(Withheld::UnfitBoxes(reason)), _) => reason.clone(),
+        (None, Some(map)) => format!("mAP: {} (COCO, IoU 0.50 to 0.95)", ratio(map)),
+        (None, None) => "No mAP: the evaluated images have no annotated objects.".into(),
     }
 }
 
@@ -46,15 +53,20 @@ pub fn headline(comparison: &Comparison) -> String {
 pub fn details(comparison: &Comparison) -> Vec<String> {
     let Metrics { map50, map75, small, medium, large, .. } = comparison.metrics;
     let [map50, map75, small, medium, large] = [map50, map75, small, medium, large].map(ratio);
-    vec![
-        format!("AP50: {map50}, AP75: {map75}; small: {small}, medium: {medium}, large: {large}"),
-        format!(
-            "Evaluated: {} with {} and {}.",
-            counted(comparison.images, "image"),
-            counted(objects(comparison), "annotated object"),
-            counted(comparison.detections, "detection"),
-        ),
-    ]
+    let mut lines = Vec::from_iter(match comparison.withheld {
+        None => Some(format!(
+            "AP50: {map50}, AP75: {map75}; small: {small}, medium: {medium}, large: {large}"
+        )),
+        Some(Withheld::HighThreshold(_)) => Some("Precision and recall are at IoU 0.50.".into()),
+        Some(Withheld::UnfitBoxes(_)) => None,
+    });
+    lines.push(format!(
+        "Evaluated: {} with {} and {}.",
+        counted(comparison.images, "image"),
+        counted(objects(comparison), "annotated object"),
+        counted(comparison.detections, "detection"),
+    ));
+    lines
 }
 
 /// Returns the number of true boxes in the evaluated images, without crowd regions.
@@ -69,13 +81,6 @@ pub fn warnings(
     comparison: &Comparison,
 ) -> Vec<String> {
     let mut warnings = summary.warnings.clone();
-    let threshold = threshold(summary);
-    if threshold > THRESHOLD_MAX {
-        warnings.push(format!(
-            "The mAP is understated, because the job kept only boxes with a confidence of at least \
-             {threshold}: run `infer` with --threshold 0."
-        ));
-    }
     warnings.extend(pitfall_warnings(&comparison.pitfalls));
     warnings.extend(image_warnings(&comparison.mismatches));
     if annotations.orphans > 0 {
@@ -88,33 +93,40 @@ pub fn warnings(
     warnings
 }
 
-fn pitfall_warnings(pitfalls: &Pitfalls) -> Vec<String> {
-    let in_pixels = "`bbox` must be [x, y, width, height] in pixels";
-    let limit = format!(
-        "COCO's metric counts only {DETECTIONS_MAX} detections per image and class, so cut such \
-         images into parts"
-    );
+/// Says why the boxes cannot be compared, if they cannot.
+pub(super) fn explain_unfit_boxes(pitfalls: &Pitfalls) -> Option<String> {
     let causes = [
         (
             &pitfalls.rotated,
             "rotated true boxes",
             "COCO's metric ignores the rotation, so annotate the upright boxes around them",
         ),
-        (&pitfalls.fractional_truths, "true boxes that look like fractions", in_pixels),
+        (&pitfalls.fractional_truths, "true boxes that look like fractions", IN_PIXELS),
         (
             &pitfalls.fractional_detections,
             "detections that look like fractions",
             "a row's `box` must be in pixels",
         ),
-        (&pitfalls.overhanging, "true boxes far beyond the edge", in_pixels),
+    ];
+    causes.into_iter().find_map(|pitfall| describe_pitfall("No mAP", pitfall))
+}
+
+fn pitfall_warnings(pitfalls: &Pitfalls) -> Vec<String> {
+    let limit = format!(
+        "COCO's metric counts only {DETECTIONS_MAX} detections per image and class, so cut such \
+         images into parts"
+    );
+    let causes = [
+        (&pitfalls.overhanging, "true boxes far beyond the edge", IN_PIXELS),
         (&pitfalls.crowded, "too many objects", &limit),
     ];
-    let mut warnings = Vec::new();
-    for (tally, cause, remedy) in causes {
-        let warning = describe(tally, "The mAP may be wrong", "image", &format!(" with {cause}"));
-        warnings.extend(warning.map(|warning| format!("{warning} Note that {remedy}.")));
-    }
-    warnings
+    let describe = |pitfall| describe_pitfall("The mAP may be wrong", pitfall);
+    causes.into_iter().filter_map(describe).collect()
+}
+
+fn describe_pitfall(effect: &str, (tally, cause, remedy): (&Tally, &str, &str)) -> Option<String> {
+    let images = describe(tally, effect, "image", &format!(" with {cause}"))?;
+    Some(format!("{images} Note that {remedy}."))
 }
 
 fn image_warnings(mismatches: &Mismatches) -> impl Iterator<Item = String> {
@@ -141,7 +153,7 @@ fn label_warnings(summary: &RowsSummary, comparison: &Comparison) -> Vec<String>
     if !summary.output.classes.is_empty() {
         let kept = Vec::from_iter(summary.output.classes.iter().map(String::as_str));
         warnings.push(format!(
-            "--classes has kept only {}, so the AP of any other class is 0, and lowers the mAP.",
+            "--classes has kept only {}, so no other class counts.",
             list_labels(&kept, &[])
         ));
     }

@@ -73,6 +73,16 @@ impl ClassAccumulator {
         self.support[0]
     }
 
+    /// Returns the precision and the recall of all detections, at the IoU threshold 0.50. Each is
+    /// `None` if it has no denominator.
+    pub(super) fn precision_and_recall(&self) -> (Option<f64>, Option<f64>) {
+        let found = self.detections.iter().filter(|it| it.true_positive[0] & 1 == 1).count() as u64;
+        let wrong =
+            self.detections.iter().filter(|it| it.false_positive[0] & 1 == 1).count() as u64;
+        let share_of = |total: u64| (total > 0).then(|| found as f64 / total as f64);
+        (share_of(found + wrong), share_of(self.support()))
+    }
+
     /// Returns the average precisions for all, small, medium and large objects, in that order. An
     /// entry is `None` if no ground-truth box has such a size.
     pub(super) fn finish(mut self) -> [Option<Precisions>; AREA_RANGES.len()] {

@@ -34,7 +34,7 @@ fn evaluate(annotations: &Value, rows: Vec<TestRow>) -> Comparison {
         let row = Row { index: 0, file, truth: None, kept: None, identity: None, outcome };
         evaluator.add(row.image(), sorted_detections(&row).as_ref());
     }
-    evaluator.finish()
+    evaluator.finish(&crate::tests::summary(0))
 }
 
 /// `expected` is as `evaluate` in tests/reference/detection.py returns it.
@@ -44,7 +44,7 @@ fn assert_agrees(comparison: &Comparison, expected: &Value) {
     let metrics = [map, map50, map75, small, medium, large].into_iter().enumerate();
     let metrics = metrics.map(|(index, ours)| (ours, &expected["metrics"][index]));
     let classes = comparison.classes.iter();
-    let classes = classes.map(|class| (Some(class.ap), &expected["classes"][&class.label]));
+    let classes = classes.map(|class| (class.ap, &expected["classes"][&class.label]));
     assert_eq!(classes.len(), expected["classes"].as_object().unwrap().len());
     for (ours, theirs) in metrics.chain(classes) {
         let difference = ours.unwrap_or(-1.0) - theirs.as_f64().unwrap_or(-1.0);

@@ -25,7 +25,9 @@ const LEGEND: [(BoxKind, &str); 6] = [
 struct ComparisonReport<'a> {
     head: Head<'a>,
     figures: Vec<Figure>,
-    classes: &'a [ClassPrecision],
+    /// The titles of the two figures that each class has.
+    titles: [&'static str; 2],
+    classes: Vec<(&'a ClassPrecision, [String; 2])>,
 }
 
 #[derive(Template)]
@@ -52,7 +54,9 @@ pub fn render_comparison(
     };
     let tiles = Vec::from_iter(comparison.gallery.images.iter().map(Tile::of_verdicts));
     let figures = page::draw(job, &tiles, Size::Large);
-    page::render(&ComparisonReport { head, figures, classes: &comparison.classes })
+    let (titles, select) = comparison.class_figures();
+    let classes = comparison.classes.iter().map(|class| (class, select(class).map(ratio)));
+    page::render(&ComparisonReport { head, figures, titles, classes: classes.collect() })
 }
 
 /// Renders the report of a job without annotations.

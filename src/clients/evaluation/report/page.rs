@@ -7,8 +7,6 @@ use crate::job::Thumbnails;
 use crate::summary::RowsSummary;
 use crate::tile::{Figure, Palette, Size, Thumbnail, Tile};
 
-/// The first bytes of every report. They identify a file as a report that may be overwritten.
-pub const SIGNATURE: &str = "<!doctype html><!-- a report of `dlc evaluate` -->";
 pub(super) const STYLE: &str = include_str!("../web/report.css");
 
 /// What a report says before its first section.

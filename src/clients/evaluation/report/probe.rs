@@ -76,6 +76,7 @@ mod tests {
             let validation = Validation {
                 evaluation: Evaluator::new(0).finish(),
                 has_test_split: false,
+                omitted_copies: 0,
                 leaked: 0,
                 conflicts: Vec::new(),
                 suspects: vec![suspect.clone(); count],

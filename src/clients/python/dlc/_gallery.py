@@ -57,8 +57,8 @@ def show(table: Any, images: Any = None, *, column: str | None = None, limit: in
         table: The rows of `infer`, `search` or a `Predictor`, also as a data frame. They may be
             filtered and sorted if they have `file`, or a column of ids that `images` has too. A
             kept `input_label` is shown beside a label that differs.
-        images: The local inputs from which the rows were computed. Not needed if the column `file`
-            has absolute paths.
+        images: The local inputs from which the rows were computed. Not needed for the result of
+            `infer` in this process, if the column `file` has absolute paths.
         column: The column of `images` that holds the images, if that is ambiguous.
 
     Raises:

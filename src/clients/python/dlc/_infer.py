@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Iterator, overload
 
-from . import _inputs, _temporary
+from . import _computed, _inputs, _temporary
 from ._cluster import (
     BATCH_ROWS,
     Cluster,
@@ -103,7 +103,9 @@ def infer(
         extra += path_arguments(report=report)
         if out is None:
             with _rows_file(model_name, dataset, extra, scratch, progress) as file:
-                return dataset.complete(read_table(file), 0)
+                table = dataset.complete(read_table(file), 0)
+                _computed.remember(table)
+                return table
         if not names_file(out):
             dataset.check_has_paths()
         ended = Cluster()._infer(model_name, dataset, extra, scratch, progress)
@@ -130,7 +132,9 @@ def infer_batches(
         with _rows_file(model_name, dataset, [], scratch, progress) as file:
             offset = 0
             for batch in read_batches(file, rows):
-                yield dataset.complete(batch, offset)
+                completed = dataset.complete(batch, offset)
+                _computed.remember(completed)
+                yield completed
                 offset += batch.num_rows
 
 

@@ -43,13 +43,17 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
 
 
 def has_predictions(columns: list[str]) -> bool:
-    """Returns whether `columns` are in the order of a classifier's table of results.
+    """Returns whether `columns` are those of a table whose `label` holds predictions.
 
     This is the rule of `has_predictions` in datasets/shards/columns.rs, which cannot see the
     columns of a table in memory.
     """
     if "error" not in columns:
         return False
+    has_boxes = ("label", "confidence", "x0") in zip(columns, columns[1:], columns[2:])
+    answers = columns[: columns.index("input_tokens")] if "input_tokens" in columns else []
+    if has_boxes or "label" in answers:
+        return True
     error = columns.index("error")
     before = columns[:error]
     if "file" in columns[error:]:

@@ -32,7 +32,7 @@ class RowOptions(TypedDict, total=False):
     threshold: float
     embeddings: bool
     normalize: bool
-    # Never decode a large JPEG at a reduced scale.
+    # Never decode a large JPEG at a reduced scale, not even with `precision="half"`.
     full_decode: bool
     # "half" allows 16 bits where they are faster, and where a sample of the rows agrees.
     precision: Literal["full", "half"]
@@ -79,6 +79,8 @@ class Options(RowOptions, total=False):
     # is then the name that the server knows, and the key comes from `$DLC_ENDPOINT_KEY`.
     endpoint: str
     prompt: str
+    # A file with the prompt, instead of `prompt`.
+    prompt_file: str | os.PathLike[str]
     system: str
     # What an answer must look like: a Pydantic class, a JSON Schema, or the path of such a schema.
     # Its fields become columns. Without it, the column is `text`.
@@ -127,6 +129,8 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
             arguments.append(f"{flag}={model_argument(value)}")
         elif name == "labels":
             arguments.append(f"--labels={_labels_argument(value, scratch)}")
+        elif name == "prompt_file":
+            arguments += path_arguments(**{"prompt-file": value})
         elif name == "schema":
             arguments.append(f"--schema={_schema_argument(value, scratch)}")
         elif name == "request" and not isinstance(value, str):

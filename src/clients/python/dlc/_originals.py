@@ -1,16 +1,19 @@
 """Finds the image of a row among the inputs of its job.
 
-The rows are untrusted, so they may name only regular files on this machine. If the caller has named
-the job's inputs, the files must also be among those.
+The rows are untrusted, so they may name only regular files on this machine. The files must be among
+the inputs that the caller names, or else among those of a job of this process.
 """
 
 from __future__ import annotations
 
+import glob
+import json
 import os
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Dict, NamedTuple, Sequence, Union
 
+from . import _computed
 from ._addresses import local_file, redact
 from ._batches import Batch, to_batch
 from ._cells import Cell, Unusable, locate
@@ -52,7 +55,7 @@ _RESULT_NAMES = {"label", "width", "height", "error"}
 def open_images(rows: pa.Table, images: Any, column: str | None) -> ImageFinder:
     """Returns a function that finds the original image of each of `rows`.
 
-    `images` is what `infer` or a `Predictor` took, or `None` for any file on this machine.
+    `images` is what `infer` or a `Predictor` took, or `None` for the inputs of this process.
     """
     dataset = "." if images is None else to_glob(images) or images
     if not isinstance(dataset, (str, os.PathLike)):
@@ -60,10 +63,49 @@ def open_images(rows: pa.Table, images: Any, column: str | None) -> ImageFinder:
     if "file" not in rows.column_names:
         raise InvalidInputError("the rows have no `file`: pass the batch that has given them")
     root = _existing_directory(dataset)
-    is_list = _LIST.search(str(dataset)) and not os.path.isdir(dataset)
-    boundary = Path("/") if images is None or is_list else root
-    files = _Files(root, boundary)
+    if images is None:
+        return _open_known(root, _computed.is_remembered)
+    if _LIST.search(str(dataset)) and not os.path.isdir(dataset):
+        return _open_lists(root, os.path.expanduser(dataset))
+    files = _Files(root, root)
     return lambda row, _: files.find(row["file"])
+
+
+def _open_known(root: Path, is_known: Callable[[str], bool]) -> ImageFinder:
+    """Returns the image finder for files in any directory, whose names satisfy `is_known`."""
+    files = _Files(root, Path("/"))
+
+    def find(row: dict[str, Any], _: int) -> Location:
+        if not is_known(row["file"]):
+            raise InvalidInputError("the file is not among the inputs: pass them as `images`")
+        return files.find(row["file"])
+
+    return find
+
+
+def _open_lists(root: Path, dataset: str) -> ImageFinder:
+    """Returns the image finder for the lists or the Parquet shards that `dataset` names."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    paths = [dataset] if os.path.isfile(dataset) else glob.glob(dataset, recursive=True)
+    lists = {os.path.abspath(path) for path in paths if os.path.isfile(path)}
+
+    def has_entry(path: str, name: str) -> bool:
+        if path.lower().endswith((".parquet", ".parq", ".pq")):
+            texts = [field.name for field in pq.read_schema(path) if is_text(field.type)]
+            return name in _entries(pq.read_table(path, columns=texts), None)
+        with pa.input_stream(path) as stream:
+            content = stream.read()
+        return name.encode() in content or json.dumps(name).encode() in content
+
+    def is_input(name: str) -> bool:
+        if row := _IN_PARQUET.fullmatch(name):
+            if os.path.abspath(root / row[1]) in lists:
+                return True
+        return any(has_entry(path, name) for path in lists)
+
+    return _open_known(root, is_input)
 
 
 def _open_batch(rows: pa.Table, batch: Batch, column: str | None) -> ImageFinder:
@@ -165,7 +207,6 @@ class _Files:
         may_leave = ".." in Path(name).parts and self._boundary != Path("/")
         if may_leave or self._boundary not in Path(os.path.abspath(path)).parents:
             raise InvalidInputError(
-                f"the file is not below {self._boundary}: pass the list that names it, or omit "
-                "`images` if you trust the table"
+                f"the file is not below {self._boundary}: pass the list that names it"
             )
         return local_file(str(path))

@@ -25,9 +25,9 @@ use crate::config::NameSource;
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
 /// Content of the `format` file, which versions the layout.
-const FORMAT: &str = "dlc data directory, format 22\n";
-/// The `format` file of the previous release, whose directories this release opens.
-const PREVIOUS_FORMAT: &str = "dlc data directory, format 21\n";
+const FORMAT: &str = "dlc data directory, format 23\n";
+/// The oldest `format` file whose directory this release opens.
+const OLDEST_FORMAT: &str = "dlc data directory, format 21\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
@@ -355,11 +355,11 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
 fn check_format(path: &Path, format: &str) -> Result<(), DiskError> {
     match format {
         FORMAT => Ok(()),
-        PREVIOUS_FORMAT => check_log_versions(path),
         // Numbers of the same length sort as their texts do.
-        _ if format.len() == FORMAT.len() && format < PREVIOUS_FORMAT => {
+        _ if format.len() == FORMAT.len() && format < OLDEST_FORMAT => {
             Err(DiskError::Outdated(path.into()))
         }
+        _ if format.len() == FORMAT.len() && format < FORMAT => check_log_versions(path),
         _ => {
             let found = format.trim_end().chars().take(80).collect();
             Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() })
@@ -367,8 +367,8 @@ fn check_format(path: &Path, format: &str) -> Result<(), DiskError> {
     }
 }
 
-/// Fails if the log in `path` has a value from before the previous release, which has left such
-/// values as they were. The node would otherwise claim the directory, and then fail to replay it.
+/// Fails if the log in `path` has a value that is too old, which an earlier release has left as it
+/// was. The node would otherwise claim the directory, and then fail to replay it.
 fn check_log_versions(path: &Path) -> Result<(), DiskError> {
     let log = super::journal::read(path)?;
     let mut values = Vec::from_iter(log.snapshot.iter().map(|snapshot| &snapshot.state[..]));

@@ -28,7 +28,9 @@ impl Encoder for PartEncoder {
         if let Some(length) = layout.embedding_length {
             embedding::fix_length(&mut schema, length);
         }
-        let mut table = TableWriter::with_preamble(Vec::new(), schema, layout.model, preamble);
+        // Embeddings keep their size, and a file that grows would be copied again and again.
+        let file = Vec::with_capacity(preamble.len() + rows.iter().map(Row::bytes).sum::<usize>());
+        let mut table = TableWriter::with_preamble(file, schema, layout.model, preamble);
         if let Some(labels) = &self.labels {
             table.record_labels(labels);
         }

@@ -57,9 +57,8 @@ impl CallPass {
         for (input, failure) in self.feed.take_failures() {
             task.rows.push((input, Err(failure)));
         }
-        for FinishedCall { input, outcome, warning } in collected.finished {
+        for FinishedCall { input, outcome } in collected.finished {
             task.rows.push((input, outcome.into()));
-            task.warnings.extend(warning.map(|text| (input, text)));
         }
         task.unfinished = collected.unfinished;
         // The canary has no row, but the report must show that it was read.
@@ -104,8 +103,7 @@ impl CallPass {
         let started = Instant::now();
         if Some(input) != self.canary {
             let view = image.view.take().expect("only an image with tiles has no view");
-            let warning = view.warning.map(|warning| warning.to_string());
-            self.caller.queue(input, Image::new(&view.image, image.take_metadata(), warning));
+            self.caller.queue(input, Image::new(&view.image, image.take_metadata()));
         }
         started.elapsed()
     }

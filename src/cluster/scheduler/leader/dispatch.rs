@@ -183,6 +183,10 @@ impl Dispatch<'_> {
         }
         let capacity = (PREFETCH_ROUNDS * record.parallelism()).min(PREFETCH_INPUTS_MAX);
         let depth_max = (capacity / next.len().max(1)).max(PREFETCH_INPUTS_MIN);
-        next.iter().map(|active| active.upcoming(self.task_size(active, node), depth_max)).collect()
+        let describe = |active: &&ActiveJob| {
+            let job = self.state.job(active.id()).expect("an active job is in the log");
+            active.upcoming(job, self.task_size(active, node), depth_max)
+        };
+        next.iter().map(describe).collect()
     }
 }

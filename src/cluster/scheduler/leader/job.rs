@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_messages::client::Refusal;
 use dlc_messages::scheduler::leases::LeaseReport;
 use dlc_messages::scheduler::splits::ReadReply;
-use dlc_types::job::Decoding;
 use dlc_types::model::ModelKey;
 use dlc_types::{InputSet, JobId, NodeId, Term, Time};
 
@@ -71,7 +70,6 @@ impl Phase {
 struct Settings {
     id: JobId,
     model: ModelKey,
-    decoding: Decoding,
     /// The maximum number of inputs per task. If `None`, the scheduler chooses.
     batch: Option<u32>,
     /// Whether the job cuts its images into tiles. One such image may keep a whole node busy.
@@ -108,7 +106,6 @@ impl ActiveJob {
         let settings = Settings {
             id: job.id,
             model: spec.model.clone(),
-            decoding: spec.output.decoding(),
             batch: spec.batch_size,
             is_tiled: spec.output.tiling.is_some(),
             calls_endpoint: spec.output.calls_endpoint(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
 use dlc_types::encoding::stored::since;
+use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::kept;
 use dlc_types::source::listing::{Cursor, CursorId, Source};
 use dlc_types::source::omissions::Skipped;
@@ -58,6 +59,13 @@ pub struct Split {
 }
 
 impl Listing {
+    /// Returns a node other than `client_node` that has listed its own copy of the dataset. All
+    /// nodes see the same bucket.
+    pub fn other_lister(&self, client_node: Option<&NodeId>) -> Option<&NodeId> {
+        let client_node = client_node.filter(|_| !is_in_bucket(&self.source.root))?;
+        self.listers.iter().find(|lister| *lister != client_node)
+    }
+
     pub(super) fn new(source: Source) -> Listing {
         Listing {
             source,

@@ -137,12 +137,14 @@ impl Job {
             WriterEvent::Opened(opened) if writing.first_epoch.is_none() => {
                 writing.first_epoch = Some(opened.first_epoch);
                 writing.root_index = opened.root_index;
+                let is_pruning = self.spec.parts().is_some_and(|parts| parts.is_pruning);
                 if let Inputs::Listed(listing) = &mut self.inputs {
-                    listing.begin_run(opened);
+                    listing.begin_run(opened, is_pruning);
                 }
                 // Without this, a job that release 0.4 has completed would lack rows in a replay.
                 writing.unchanged = opened.retired_lookup.unchanged_count();
                 self.total -= writing.unchanged;
+                self.spec.output.default_scale = opened.default_scale;
                 if let Some(columns) = &opened.earlier_columns {
                     self.spec.output.kept = columns.kept.clone();
                 }
@@ -183,11 +185,11 @@ impl Job {
 
 impl Listing {
     /// Adapts the selection to the earlier runs in the `opened` destination.
-    fn begin_run(&mut self, opened: &Opened) {
+    fn begin_run(&mut self, opened: &Opened, is_pruning: bool) {
         let mut selection = Selection::clone(&self.source.selection);
         let is_repeated = opened.earlier_columns.is_some();
         let earlier_format = opened.earlier_format;
-        selection.run = Some(Run { tag: opened.tag, is_repeated, earlier_format });
+        selection.run = Some(Run { tag: opened.tag, is_repeated, earlier_format, is_pruning });
         if let Some(columns) = opened.earlier_columns.clone() {
             // Unchanged shards are not read again, so only the parts know their types.
             selection.kept = columns.kept;

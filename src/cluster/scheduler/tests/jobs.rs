@@ -425,7 +425,14 @@ fn a_run_fails_if_its_table_shows_that_the_dataset_has_no_images() {
     page.findings.unchanged = 1;
     jobs.add_split(&page);
     let run = Some(RunSummary::default().into());
-    let table = PartsSummary { rows: 5, errors: 0, fingerprint: Digest::of(b""), run, bytes: 9 };
+    let table = PartsSummary {
+        rows: 5,
+        errors: 0,
+        fingerprint: Digest::of(b""),
+        run,
+        bytes: 9,
+        models: Vec::new(),
+    };
     jobs.apply_writer_event(JobId(0), 1, &WriterEvent::Closed(Some(table)));
     assert!(failure(&jobs).starts_with("the dataset has no images"), "{}", failure(&jobs));
 }

@@ -24,7 +24,7 @@ impl State {
 
     fn begin(&mut self, dataset: &str, client: u128) -> DatasetUpload {
         let upload = DatasetUpload { name: name(dataset), id: RequestId { client, sequence: 0 } };
-        self.datasets.begin(&mut self.catalog, upload.clone(), String::new()).unwrap();
+        self.datasets.begin(&mut self.catalog, upload.clone(), String::new(), None).unwrap();
         upload
     }
 

@@ -10,6 +10,7 @@ use std::thread;
 
 use crossbeam_channel::{Sender, bounded};
 use dlc_rows::{EmbeddingRow, TableFormat, TableReader};
+use dlc_tables::part::PartIndex;
 use dlc_types::source::address::is_in_bucket;
 
 use super::files::{is_single_file, open_store};
@@ -57,7 +58,7 @@ impl SavedTable {
     }
 
     /// Calls `compute` with each batch of rows, on several threads. Calls `visit` with the results,
-    /// in the order of the rows. The rows of parts have their true labels.
+    /// in the order of the rows. The rows of parts have their identities and true labels.
     ///
     /// # Errors
     /// A file is damaged, or has no valid embeddings, or `visit` fails.
@@ -127,21 +128,22 @@ impl Piece<'_> {
         &self,
         mut visit: impl FnMut(Vec<EmbeddingRow>) -> bool,
     ) -> Result<(), SavedTableError> {
-        let (file, reader, truths, groups) = match self {
+        let (file, reader, index, groups) = match self {
             Piece::RowGroup(file, reader, group) => {
-                (file, reader.clone(), Vec::new(), *group..group + 1)
+                (file, reader.clone(), PartIndex::default(), *group..group + 1)
             }
             Piece::Part(file) => {
-                let (reader, truths) = file.load()?;
+                let (reader, index) = file.load()?;
                 let groups = 0..reader.row_groups();
-                (file, Arc::new(reader), truths, groups)
+                (file, Arc::new(reader), index, groups)
             }
         };
-        let mut truths = truths.into_iter();
+        let mut inputs = index.into_inputs();
         for rows in reader.embeddings(groups).map_err(|error| file.error(error))? {
             let mut rows = rows.map_err(|error| file.error(error))?;
-            for row in &mut rows {
-                row.truth = truths.next().flatten();
+            for (row, (identity, truth)) in rows.iter_mut().zip(&mut inputs) {
+                row.identity = Some(identity);
+                row.truth = truth;
             }
             if !visit(rows) {
                 break;

@@ -17,6 +17,7 @@ use dlc_types::source::listing::{ByteRange, FilePart, PAGE_BYTES_MAX, RelativePa
 use dlc_types::source::selection::Selection;
 
 use self::header::{BLOCK_BYTES, Header, MemberKind, read_header, read_padding};
+pub use self::members::LOST_LABELS;
 use self::members::{LABEL_EXTENSION, MemberError, Members};
 use self::sidecars::{Member, has_several_dots, split_key, stem, strip_extension};
 use super::columns::SEARCHED_BYTES;

@@ -141,13 +141,23 @@ pub(super) fn is_name_of_addresses(text: &str) -> bool {
     !name.contains('/') && ADDRESS_WORDS.iter().any(ends_with)
 }
 
-/// Returns whether a table with these `columns` is a classifier's table of results. Its column
-/// `label` then holds predictions, and not true labels.
+/// Returns whether the column `label` of a table with these `columns` holds predictions, and not
+/// true labels: those of a classifier, of a detector in CSV, or a server's answers.
+pub(super) fn has_predictions(columns: &[impl AsRef<str>]) -> bool {
+    let columns = Vec::from_iter(columns.iter().map(AsRef::as_ref));
+    let position = |name: &str| columns.iter().position(|column| *column == name);
+    // The counts of tokens follow the answers. A kept `label` comes after them.
+    let is_answer = position(LABEL_COLUMN).is_some_and(|at| Some(at) < position("input_tokens"));
+    is_of_classifier(&columns)
+        || columns.windows(3).any(|names| names == [LABEL_COLUMN, "confidence", "x0"])
+        || is_answer && position("error").is_some()
+}
+
+/// Returns whether a table with these `columns` is a classifier's table of results.
 ///
 /// The order decides, because `--keep` can copy a true `label` into any table. Predictions directly
 /// follow `file`, and come before `error`.
-pub fn has_predictions(columns: &[impl AsRef<str>]) -> bool {
-    let columns = Vec::from_iter(columns.iter().map(AsRef::as_ref));
+pub fn is_of_classifier(columns: &[&str]) -> bool {
     let Some(error) = columns.iter().position(|name| *name == "error") else { return false };
     let (before, after) = columns.split_at(error);
     // If `file` is the index of a frame, then pandas writes it last.

@@ -13,7 +13,7 @@ use super::ShardCursor;
 use super::section::{Content, Name, Position, Sample, Section};
 use crate::address;
 use crate::source::Source;
-use dlc_storage::SourceError;
+use dlc_storage::{Skip, SourceError};
 
 /// The listed inputs of one section, with the images that were read while listing them.
 #[derive(Debug)]
@@ -71,10 +71,16 @@ impl ShardPage {
         }
         let has_inputs = start != Position::START || !files.is_empty();
         let is_unreadable = !has_inputs && section.next.is_none() && section.damage.is_some();
+        let is_empty = start.records == 0 && files.is_empty() && section.next.is_none();
         if let Some(cause) = section.damage {
             let loss = if has_inputs { "some inputs of this file" } else { "this file" };
             let locator = Err(format!("cannot read {loss}: {cause}"));
             files.push(ListedFile { identity: unread_identity, ..ListedFile::new(shard, locator) });
+        } else if is_empty && source.selection.is_pruning() {
+            // A failed copy or a full disk leaves an empty list, or an archive of zeros.
+            let identity = Some(Identity::new(IdentityKind::EmptyDirectory, &file.path.0));
+            let locator = Err(Skip::NoImages.to_string());
+            files.push(ListedFile { identity, ..ListedFile::new(shard, locator) });
         }
         // The error row for damage counts as a record too. That leaves a gap in the record numbers
         // that have results, which makes a repeated run read the shard again.

@@ -321,18 +321,64 @@ fn a_jpeg_compressed_tiff_gives_its_first_page() {
     }
 }
 
+/// Encodes a gray 16-bit TIFF with one directory for each of the `pages`, which have a side and a
+/// `NewSubfileType`.
+fn tiff_of(pages: &[(u32, u32)], sample: u16, max_sample_value: Option<u16>) -> Vec<u8> {
+    use tiff::tags::Tag;
+    let mut file = Cursor::new(Vec::new());
+    let mut encoder = tiff::encoder::TiffEncoder::new(&mut file).unwrap();
+    for &(side, flags) in pages {
+        let mut page = encoder.new_image::<tiff::encoder::colortype::Gray16>(side, side).unwrap();
+        page.encoder().write_tag(Tag::NewSubfileType, flags).unwrap();
+        if let Some(value) = max_sample_value {
+            page.encoder().write_tag(Tag::MaxSampleValue, value).unwrap();
+        }
+        page.write_data(&vec![sample; (side * side) as usize]).unwrap();
+    }
+    file.into_inner()
+}
+
 #[test]
-fn sixteen_bit_images_that_use_twelve_bits_are_recognized() {
-    let input = cropped(1, 4, 4, 4);
-    let is_twelve_bit = |file: Vec<u8>| {
-        prepare(&file, &input).expect("accepted").warning == Some(Warning::TwelveBit)
+fn a_sixteen_bit_image_is_black_only_if_its_file_says_so() {
+    let png_of = |sample: u16, bits: Option<u8>| {
+        let mut file = Vec::new();
+        let mut encoder = png::Encoder::new(&mut file, 1, 1);
+        encoder.set_depth(png::BitDepth::Sixteen);
+        let mut writer = encoder.write_header().unwrap();
+        if let Some(bits) = bits {
+            writer.write_chunk(png::chunk::sBIT, &[bits]).unwrap();
+        }
+        writer.write_image_data(&sample.to_be_bytes()).unwrap();
+        writer.finish().unwrap();
+        file
     };
-    for (brightest, expected) in [(4_095u16, true), (4_096, false)] {
-        let pixel = |x, y| Rgba([9, 9, if (x, y) == (3, 3) { brightest } else { 9 }, u16::MAX]);
-        let image = DynamicImage::from(image::ImageBuffer::from_fn(4, 4, pixel));
-        for format in [ImageFormat::Png, ImageFormat::Tiff] {
-            assert_eq!(is_twelve_bit(encode(&image, format)), expected, "{format:?}");
+    for (sample, bits, expected) in [
+        (4_095, None, Err(ImageError::UnusedBits)),
+        (4_096, None, Ok(16)),
+        (0, None, Ok(0)),
+        (4_095, Some(12), Ok(255)),
+        (8_193, Some(14), Ok(128)),
+        (4_095, Some(16), Ok(15)),
+        // These have their 12 bits at the high end.
+        (0xfff0, Some(12), Ok(255)),
+        (0x0ff0, Some(12), Ok(15)),
+    ] {
+        let white = bits.map(|bits| u16::MAX >> (16 - bits));
+        for file in [png_of(sample, bits), tiff_of(&[(1, 0)], sample, white)] {
+            let level = decode(&file).map(|image| image.as_bytes()[0]);
+            assert_eq!(level, expected, "{sample} in {bits:?} bits");
         }
     }
-    assert!(!is_twelve_bit(png(GrayImage::new(4, 4))));
+    assert_eq!(decode(b"P5 1 1 4095\n\x0f\xff").unwrap().as_bytes(), [255]);
+}
+
+#[test]
+fn further_pages_are_refused_but_not_thumbnails_or_levels() {
+    let error = |pages: &[(u32, u32)]| decode(&tiff_of(pages, 50_000, None)).err();
+    for pages in [&[(9, 0), (9, 0)][..], &[(9, 0), (7, 0)], &[(9, 2), (4, 1), (4, 2)]] {
+        assert_eq!(error(pages), Some(ImageError::SeveralPages), "{pages:?}");
+    }
+    for pages in [&[(9, 0), (7, 1)][..], &[(9, 0), (9, 4)], &[(9, 0), (5, 0), (3, 0)]] {
+        assert_eq!(error(pages), None, "{pages:?}");
+    }
 }

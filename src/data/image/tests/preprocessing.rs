@@ -173,7 +173,7 @@ fn a_reduced_jpeg_with_odd_sides_is_not_stretched() {
         RgbImage::from_fn(523, 393, |x, y| Rgb([((x / 24 + y / 24) % 2 * 255) as u8; 3]));
     for orientation in 1..=8 {
         let file = jpeg_with_orientation(&checkers.clone().into(), orientation);
-        let reduced = cropped(3, 24, 24, 24);
+        let reduced = InputSpec { prefers_reduced_scale: true, ..cropped(3, 24, 24, 24) };
         let full = InputSpec { is_full_decode: true, ..reduced.clone() };
         let reduction =
             |input| decode_for(&file, &[input], PIXELS_MAX).expect("accepted").reduction();
@@ -294,7 +294,8 @@ fn skipping_the_blocks_outside_the_crop_changes_no_pixel() {
         encoder.encode(&pixels, width as u16, height as u16, jpeg_encoder::ColorType::Rgb).unwrap();
         let resize = 8 + rng.below(90) as u32;
         let side = 1 + rng.below(resize.into()) as u32;
-        let crop = InputSpec { is_full_decode: case % 2 == 0, ..cropped(3, side, side, resize) };
+        let crop =
+            InputSpec { prefers_reduced_scale: case % 2 == 0, ..cropped(3, side, side, resize) };
         // This input has the same scale, and needs every block.
         let stage = Plan::new(&crop, (width, height)).stages[0];
         let [height, width] = [stage.rows, stage.columns].map(|axis| axis.resized as u32);
@@ -401,4 +402,17 @@ fn a_variable_input_has_the_size_of_transformers() {
     }
     let (tensor, _) = preprocess(&png(gradient(30, 60)), &fitted(Fit::Variable, 8, 12)).unwrap();
     assert_eq!((tensor.width, tensor.height, tensor.values.len()), (6, 12, 3 * 6 * 12));
+}
+
+#[test]
+#[ignore = "needs downloads"]
+fn by_default_only_a_jpeg_above_the_limit_of_pixels_is_reduced() {
+    let reduction = |side, input: &InputSpec| {
+        let file = forge::FlatJpeg::new(side, side, &[40]).encode();
+        decode_for(&file, &[input], PIXELS_MAX).map(|image| image.reduction())
+    };
+    let input = cropped(3, 24, 24, 24);
+    assert_eq!([4_000, 9_000].map(|side| reduction(side, &input)), [Ok(1), Ok(2)]);
+    let never = InputSpec { is_full_decode: true, ..input };
+    assert!(matches!(reduction(9_000, &never), Err(ImageError::TooLarge { .. })));
 }

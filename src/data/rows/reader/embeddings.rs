@@ -18,6 +18,8 @@ pub struct EmbeddingRow {
     pub file: String,
     /// The image's true label. A Parquet file has none, so the caller fills this in.
     pub truth: Option<String>,
+    /// The version of the image, which the caller fills in likewise.
+    pub identity: Option<dlc_types::parts::Identity>,
     /// At least one value, of which all are finite. Or the message of an error row.
     pub embedding: Result<Vec<f32>, String>,
 }
@@ -42,6 +44,7 @@ pub(super) fn to_rows(
         rows.push(EmbeddingRow {
             file: file.ok_or_else(|| invalid("file"))?,
             truth: None,
+            identity: None,
             embedding,
         });
     }

@@ -20,7 +20,7 @@ use super::ReadError;
 use super::file::TableFile;
 use crate::arrow::file_schema::FileSchema;
 use crate::arrow::values::kept_value;
-use crate::csv_table::unescape_formula;
+use crate::formula::FormulaEscape;
 use crate::record::Value;
 use crate::writer::TableFormat;
 
@@ -52,7 +52,8 @@ impl Header {
         let (columns, encoding) = match format {
             TableFormat::Csv => {
                 let mut reader = csv::Reader::from_reader(file.text().take(ROW_BYTES_MAX));
-                (reader.headers()?.iter().map(String::from).collect(), Encoding::Csv)
+                let names = reader.headers()?.iter().map(|name| FormulaEscape::Text.undo(name));
+                (names.map(String::from).collect(), Encoding::Csv)
             }
             TableFormat::JsonLines => {
                 let line = read_line(&mut file.text())?.unwrap_or(b"{}".into());
@@ -82,6 +83,12 @@ impl Header {
             positions.push(position.ok_or_else(|| ReadError::MissingColumn(name.to_string()))?);
         }
         Ok(positions)
+    }
+
+    /// Returns the program that has written a Parquet file.
+    pub(super) fn created_by(&self) -> Option<&str> {
+        let Encoding::Parquet(reading) = &self.encoding else { return None };
+        reading.metadata().file_metadata().created_by()
     }
 
     /// Returns the number of rows in each row group. Only Parquet has row groups.
@@ -130,8 +137,7 @@ impl Header {
     }
 }
 
-/// Reads CSV. The first of `positions` is taken as it stands, because the column `file` is never
-/// escaped.
+/// Reads CSV. The first of `positions` is that of the column `file`.
 fn csv_records(file: &TableFile, positions: Vec<usize>) -> Records {
     let mut reader = csv::Reader::from_reader(file.text().take(0));
     let mut record = csv::StringRecord::new();
@@ -143,8 +149,8 @@ fn csv_records(file: &TableFile, positions: Vec<usize>) -> Records {
         }
         let value = |(index, position): (usize, &usize)| match &record[*position] {
             "" => Value::Null,
-            name if index == 0 => Value::Text(name.into()),
-            text => Value::Text(unescape_formula(text).into()),
+            name if index == 0 => Value::Text(FormulaEscape::Path.undo(name).into()),
+            text => Value::Text(FormulaEscape::Text.undo(text).into()),
         };
         Ok(has_record?.then(|| positions.iter().enumerate().map(value).collect()))
     };

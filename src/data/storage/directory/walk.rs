@@ -255,6 +255,9 @@ impl Walk {
         let _watch = self.root.watch(&path.0);
         let kind = match self.visit(parent, child) {
             Ok(Visit::Entry(kind)) => kind,
+            Ok(Visit::Directory(frame)) if may_have_matches && self.has_only_strays(&frame) => {
+                EntryKind::Skipped(Skip::NoImages)
+            }
             Ok(directory) if may_have_matches => return Ok(Some(directory)),
             Ok(_) => EntryKind::Skipped(Skip::MatchedDirectory),
             Err(SourceError::File(error @ (FileError::Missing | FileError::NotRegular)))
@@ -273,9 +276,23 @@ impl Walk {
             }
             EntryKind::Failed(_) | EntryKind::Skipped(Skip::Hidden) => child.may_be_directory(),
             EntryKind::Skipped(Skip::EmptyDirectory | Skip::RedundantLink) => true,
+            EntryKind::Skipped(Skip::NoImages) => true,
             _ => false,
         };
         Ok((is_match || may_hide_matches).then_some(Visit::Entry(kind)))
+    }
+
+    /// Returns whether the glob rules out everything in `frame`, which has no images for a list
+    /// either. The listing would otherwise not show that the directory exists.
+    fn has_only_strays(&self, frame: &Frame) -> bool {
+        let Some(glob) = self.glob.as_ref().filter(|_| self.purpose != Purpose::Preview) else {
+            return false;
+        };
+        frame.children.iter().all(|child| {
+            child.file_type == FileType::RegularFile
+                && !has_image_extension(child.name())
+                && !glob.matches(&as_path(&frame.prefix).join(child.name()))
+        })
     }
 
     fn is_hidden(&self, child: &Child) -> bool {

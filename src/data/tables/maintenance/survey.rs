@@ -14,11 +14,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use dlc_types::failpoints;
 use dlc_types::failpoints::Failpoint;
 use dlc_types::outcome::Outcome;
 use dlc_types::parts::{CHANGED_INPUT, IdentityKind, PartName, RunSummary};
 use dlc_types::row::Row;
+use dlc_types::{NodeId, failpoints};
 use rangemap::RangeSet;
 
 use crate::error::WriteError;
@@ -62,6 +62,8 @@ pub(crate) struct Survey {
     unread_paths: UnreadPaths,
     /// The earlier results that no input has claimed and no row replaces, by their parts.
     unclaimed: BTreeMap<PartName, RangeSet<u64>>,
+    /// See [`Completion::other_lister`].
+    other_lister: Option<NodeId>,
     path_rows: RangeSet<u64>,
     surplus: Surplus,
     summary: RunSummary,
@@ -89,6 +91,7 @@ impl Survey {
             unread_results: find_unread_results(destination),
             unread_paths: UnreadPaths::new(editor),
             unclaimed: BTreeMap::new(),
+            other_lister: completion.other_lister.clone(),
             path_rows: RangeSet::new(),
             surplus: replaced,
             summary: RunSummary {
@@ -256,6 +259,12 @@ impl Survey {
         }
         if let Some(obstacle) = self.unread_paths.describe_obstacle() {
             return Some(obstacle);
+        }
+        if let Some(node) = &self.other_lister {
+            return Some(format!(
+                "node {node} has listed the dataset, and its copy may differ from yours (send the \
+                 command to a node that shares the dataset, with --node)"
+            ));
         }
         let has_inputs = !self.claimed.is_empty() || destination.own_parts().any(Part::has_inputs);
         if has_inputs { None } else { Some("the dataset has no images".into()) }

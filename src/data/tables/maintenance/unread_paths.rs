@@ -14,7 +14,7 @@ use crate::part::index::identity_of;
 use crate::settings::roots::Roots;
 use crate::table::destination::Editor;
 
-/// A path that a run could not read, or a directory that it has found empty.
+/// A path that a run could not read, or in which it has found no input.
 pub(crate) struct UnreadPath {
     pub(crate) file: String,
     pub(crate) reason: String,
@@ -125,7 +125,8 @@ impl UnreadPaths {
             }
             if *has_results {
                 return Some(format!(
-                    "the directory {file} is empty (mount it, or delete it if its images are gone)"
+                    "{file} is empty, or has no images (mount or restore it, or delete it if its \
+                     images are gone)"
                 ));
             }
         }

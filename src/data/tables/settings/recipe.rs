@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dlc_types::job::{BoxField, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling};
+use dlc_types::job::{
+    BoxField, DefaultScale, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling,
+};
 use dlc_types::model::precision::Precision;
 use dlc_types::model::{HubCommit, ModelIdentity, ModelKey, OutputKind};
 use dlc_types::parts::PartsSpec;
@@ -33,6 +35,9 @@ pub(crate) struct Recipe {
     /// The job's options by name. Defaults are left out, so that a new option in a later release
     /// changes no recipe.
     pub(crate) options: BTreeMap<String, Value>,
+    /// The scale of the table's first run, which all later runs keep.
+    #[serde(default = "reduced")]
+    pub(crate) default_scale: DefaultScale,
     embedding_length: Option<u32>,
     /// The types of the columns of the task `raw`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,12 +53,16 @@ pub(crate) struct Recipe {
     answer: Vec<(String, KeptType)>,
 }
 
+fn reduced() -> DefaultScale {
+    DefaultScale::Reduced
+}
+
 impl Recipe {
-    /// Takes from a job what belongs to the identity of its table.
+    /// Takes from a job what belongs to the identity of its table, which has this `default_scale`.
     ///
     /// The patterns here and in [`options_of`] have no `..`, so each new field of a job must be
     /// placed. Ignore a field only if it cannot change a row.
-    pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec) -> Recipe {
+    pub(crate) fn new(spec: &JobSpec, parts: &PartsSpec, default_scale: DefaultScale) -> Recipe {
         let JobSpec {
             model: ModelKey { name, digest, precision },
             output,
@@ -90,6 +99,10 @@ impl Recipe {
             ("column", json!(column)),
             ("labels", json!(labels.map(|digest| digest.to_string()))),
         ]);
+        // The option changes nothing where the full scale is the default.
+        if !default_scale.is_reduced(*precision) && !output.calls_endpoint() {
+            options.retain(|(name, _)| *name != "full-decode");
+        }
         let defaults = [Value::Null, json!(false), json!([])];
         let options = options.into_iter().filter(|(_, value)| !defaults.contains(value));
         Recipe {
@@ -103,6 +116,7 @@ impl Recipe {
             box_field: output.box_field,
             answer: output.answer.clone(),
             options: options.map(|(name, value)| (name.into(), value)).collect(),
+            default_scale,
             embedding_length: *embedding_length,
             raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
         }
@@ -164,9 +178,12 @@ impl Recipe {
     /// Describes a difference from `wanted` that may change the values in the rows, if there is
     /// any. The text follows the words "computed with" in an error message.
     pub(crate) fn describe_other_values(&self, wanted: &Recipe) -> Option<String> {
-        if self.identity != wanted.identity {
+        let mut aspects = differing_keys(&self.identity, &wanted.identity);
+        // Earlier releases have recorded the version of their decoder, which is no part of a model.
+        aspects.retain(|aspect| *aspect != "decoder");
+        if !aspects.is_empty() {
             let model = &self.model;
-            let aspects = differing_keys(&self.identity, &wanted.identity).join(" and ");
+            let aspects = aspects.join(" and ");
             return Some(format!("another model, `{model}`, which differs in its {aspects}"));
         }
         let names = differing_keys(&self.options, &wanted.options);
@@ -227,6 +244,8 @@ fn options_of(output: &OutputSpec) -> Vec<(&'static str, Value)> {
         // The model decides these fields, so the recipe has them outside the options.
         box_field: _,
         answer: _,
+        // The table decides this.
+        default_scale: _,
     } = output;
     let (tile, overlap) = tiling.map(|Tiling { size, overlap }| (size, overlap)).unzip();
     vec![

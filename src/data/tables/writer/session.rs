@@ -184,6 +184,7 @@ impl Session {
             earlier_columns: common_columns(parts),
             earlier_format: lease.record.settings.dataset_format,
             root_index: lease.record.settings.roots().current,
+            default_scale: lease.record.settings.recipe.default_scale,
             ..Opened::default()
         };
         let earlier = Arc::new(EarlierRows::new(&self.destination, orders.parts.is_pruning));

@@ -228,10 +228,9 @@ impl JobCalls {
         let mut total_latency = Duration::ZERO;
         for input in inputs {
             match self.calls.remove(input) {
-                Some(Call { state: State::Finished { outcome, latency }, image, .. }) => {
+                Some(Call { state: State::Finished { outcome, latency }, .. }) => {
                     total_latency += latency;
-                    let warning = image.warning;
-                    collected.finished.push(FinishedCall { input: *input, outcome, warning });
+                    collected.finished.push(FinishedCall { input: *input, outcome });
                 }
                 Some(call) => {
                     self.calls.insert(*input, call);

@@ -56,7 +56,7 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
     let mut queue = Queue::new("it".into(), LIMIT, start);
     let mut open = Vec::from_iter(0..count);
     for input in &open {
-        queue.add(start, &job, &request, *input, Image::new(&pixel, None, None));
+        queue.add(start, &job, &request, *input, Image::new(&pixel, None));
     }
     let mut run = Run::default();
     for step in 0..100_000 {
@@ -70,7 +70,7 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
             queue.handle_reply(now + STEP / 2, &attempt.ticket, reply);
         }
         let collected = queue.collect(now + STEP / 2, &job, &request, &open, false);
-        for FinishedCall { input, outcome, .. } in collected.finished {
+        for FinishedCall { input, outcome } in collected.finished {
             if outcome.is_error() { run.errors.push(input) } else { run.results.push(input) }
         }
         open = collected.unfinished;
@@ -93,7 +93,7 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
                     .filter(|input| !run.results.contains(input) && !run.errors.contains(input)),
             );
             for input in &open {
-                queue.add(now + STEP, &job, &request, *input, Image::new(&pixel, None, None));
+                queue.add(now + STEP, &job, &request, *input, Image::new(&pixel, None));
             }
         }
     }

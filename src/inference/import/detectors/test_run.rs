@@ -109,7 +109,7 @@ fn is_needed(Evidence { graph, metadata, outputs, .. }: &Evidence) -> bool {
 fn input_shape(Evidence { graph, metadata, .. }: &Evidence) -> [u64; 4] {
     let mut shape = [1, 3, DEFAULT_SIDE, DEFAULT_SIDE];
     if let Ok(configured) = metadata.resolve(graph)
-        && !configured.is_guess
+        && configured.guess.is_none()
     {
         shape[2] = configured.input.height.into();
         shape[3] = configured.input.width.into();

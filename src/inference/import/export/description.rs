@@ -204,14 +204,7 @@ impl Description {
         let file = file.map_err(ExportError::io(path))?;
         let method = if self.is_derived { "" } else { " (measured)" };
         let note = format!("{}{method}. Its default task is {}", self.summary, manifest.task);
-        Ok(PreparedModel {
-            path: path.into(),
-            file,
-            manifest,
-            note,
-            is_guess: false,
-            is_chosen: false,
-        })
+        Ok(PreparedModel { path: path.into(), file, manifest, note, guess: None, is_chosen: false })
     }
 
     /// Checks that the outputs suit the task. `file` is `None` if the model is not converted yet.

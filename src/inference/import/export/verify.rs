@@ -95,7 +95,7 @@ pub(super) struct Agreement {
     /// The mean difference of an input tensor, in 8-bit levels.
     pixels: f64,
     /// The mean difference between dlc's input tensor and the original model's, in 8-bit levels,
-    /// when large JPEGs are decoded at a reduced size (without `--full-decode`).
+    /// when large JPEGs are decoded at a reduced size (with `--precision half`).
     reduced_pixels: f64,
     /// The relative error of an output.
     outputs: Option<f64>,
@@ -117,7 +117,7 @@ impl fmt::Display for Agreement {
         write!(f, "agrees with the original on {images} test images: ")?;
         write!(f, "input tensors within {pixels:.2} of 255 levels")?;
         if self.reduced_pixels > self.pixels && self.map.is_none() {
-            write!(f, " ({:.2} for a large JPEG without --full-decode)", self.reduced_pixels)?;
+            write!(f, " ({:.2} for a large JPEG with --precision half)", self.reduced_pixels)?;
         }
         if let Some(error) = self.outputs {
             write!(f, ", outputs within {:.3} %", 100.0 * error)?;
@@ -146,7 +146,8 @@ impl Agreement {
     /// Compares dlc's input tensor with Python's, and returns dlc's preprocessed image.
     fn add_input(&mut self, original: &Original, manifest: &Manifest) -> Result<View, Mismatch> {
         let view_and_difference = |is_full_decode| {
-            let input = InputSpec { is_full_decode, ..manifest.input.clone() };
+            let input =
+                InputSpec { is_full_decode, prefers_reduced_scale: true, ..manifest.input.clone() };
             let view = isolated::prepare(&original.file, &input).map_err(no_result)?;
             let ours = manifest.normalization().tensor(&view.image);
             let actual = [input.channels, ours.height, ours.width].map(|size| size as usize);

@@ -10,8 +10,9 @@ use super::{Evidence, InputError, Sourced, unanimous, with_class, without_class}
 use crate::conflict::{Conflict, GRAPH, Source};
 
 /// The settings that determine the size of the input.
-const SIZE_KEYS: [&str; 5] = ["size", "crop_size", "input_size", "crop_pct", "letterbox"];
-const FILTER_KEYS: [&str; 2] = ["resample", "interpolation"];
+pub(super) const SIZE_KEYS: [&str; 5] =
+    ["size", "crop_size", "input_size", "crop_pct", "letterbox"];
+pub(super) const FILTER_KEYS: [&str; 2] = ["resample", "interpolation"];
 /// The source of a layout that leaves the work to the graph.
 const OWN_GEOMETRY: Source = Source::Other("because the graph resizes or crops them itself");
 /// The source of a layout that limits the size of the images, for a graph that then resizes them.

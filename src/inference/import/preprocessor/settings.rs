@@ -184,6 +184,11 @@ impl<'a> Settings<'a> {
         self.class.is_some() || keys.iter().any(|key| self.has(key))
     }
 
+    /// Returns the settings as they were written.
+    pub(super) fn to_map(&self) -> serde_json::Map<String, Value> {
+        self.values.as_object().cloned().unwrap_or_default()
+    }
+
     /// Returns the error for a value that we cannot reproduce. `expected` names the choices.
     pub(super) fn refuse(&self, key: &'static str, expected: &'static str) -> PreprocessingError {
         PreprocessingError::UnsupportedValue {

@@ -7,9 +7,9 @@ use super::settings::{PreprocessingError, Settings};
 use super::{Evidence, InputError, Sourced, unanimous, with_class, without_class};
 use crate::conflict::{Conflict, GRAPH, Source};
 
-const VALUE_KEYS: [&str; 7] =
+pub(super) const VALUE_KEYS: [&str; 7] =
     ["image_mean", "image_std", "mean", "std", "do_normalize", "do_rescale", "rescale_factor"];
-const ORDER_KEY: &str = "do_flip_channel_order";
+pub(super) const ORDER_KEY: &str = "do_flip_channel_order";
 
 /// Returns the colors on which the stated sources and the graph agree, or else assumed ones.
 pub(super) fn choose(evidence: &Evidence) -> Result<Sourced<Colors>, InputError> {

@@ -14,7 +14,7 @@ use super::settings::{PreprocessingError, Settings, Size};
 /// Input size in pixels if neither the graph nor the settings give one.
 const DEFAULT_SIDE: u32 = 224;
 /// The usual center crop, as a fraction of the shorter side (224 / 256).
-const DEFAULT_CROP_FRACTION: f64 = 0.875;
+pub(super) const DEFAULT_CROP_FRACTION: f64 = 0.875;
 
 /// Derives the resize and the crop from settings that name no image processor class.
 pub(super) fn layout(settings: &Settings, graph: GraphSides) -> Result<Layout, PreprocessingError> {

@@ -72,8 +72,8 @@ pub struct OutputRequest {
     pub output: Vec<String>,
     /// Never decode a large JPEG at a reduced scale
     ///
-    /// Decoding at full scale is slower, but matches Python's pixels more closely. Segmentation,
-    /// matting and depth always decode at full scale.
+    /// Without this option, --precision half and prompts reduce it, which is faster and changes its
+    /// pixels a little.
     #[arg(long, help_heading = ROWS, hide_short_help = true)]
     pub full_decode: bool,
     /// Keep only the boxes of these classes: person,car

@@ -87,7 +87,7 @@ impl Reference {
         let plan = Plan::new(input, (input.width.min(input.height), input.height));
         let (width, height) = plan.tensor_size();
         let image = InputImage::pattern(width, height);
-        let view = Arc::new(View { image, geometry: Geometry::new(width, height), warning: None });
+        let view = Arc::new(View { image, geometry: Geometry::new(width, height) });
         let mut reference = None;
         let result = model.run_on_reference(&[view], spec, context, &mut |view, tensors| {
             reference = Some(Reference::new(model, spec, view, tensors, context.stop));

@@ -38,10 +38,11 @@ pub(super) fn compare(
     }
     // The warnings are part of the text, but not of the JSON, so print them separately.
     if caller.wants_json {
-        warnings.iter().for_each(|warning| notice(warning));
+        let withheld = comparison.withheld.as_ref().map(|_| headline(&comparison));
+        withheld.iter().chain(&warnings).for_each(|warning| notice(warning));
     }
     let overview = [vec![headline(&comparison)], details(&comparison), warnings].concat();
-    let text = format!("{}\n\n{}", overview.join("\n"), class_table(&comparison.classes));
+    let text = format!("{}\n\n{}", overview.join("\n"), class_table(&comparison));
     command_output(text, with_origin(summary, to_json(summary, &comparison)))
 }
 
@@ -67,20 +68,24 @@ pub(super) fn survey(
     command_output(text, with_origin(summary, json))
 }
 
-/// Renders the average precision (AP) of each class, or of the weakest classes if there are many.
-fn class_table(classes: &[ClassPrecision]) -> String {
+/// Renders the figures of each class, or of the weakest classes if there are many.
+fn class_table(comparison: &Comparison) -> String {
+    let classes = &comparison.classes;
+    let ([first, second], select) = comparison.class_figures();
     let mut shown = Vec::from_iter(classes);
     let mut title = String::new();
     if classes.len() > CLASSES_SHOWN_MAX {
-        shown.sort_by(|left, right| left.ap.total_cmp(&right.ap));
+        let key = |class| select(class)[0].unwrap_or(0.0);
+        shown.sort_by(|left, right| key(left).total_cmp(&key(right)));
         shown.truncate(CLASSES_SHOWN_MAX);
         let count = HumanCount(classes.len() as u64);
-        title = format!("The {CLASSES_SHOWN_MAX} of {count} classes with the lowest AP:\n");
+        title = format!("The {CLASSES_SHOWN_MAX} of {count} classes with the lowest {first}:\n");
     }
-    let rows = shown.into_iter().map(|ClassPrecision { label, support, ap, ap50 }| {
-        vec![shorten(label, LABEL_CHARS_MAX), support.to_string(), ratio(*ap), ratio(*ap50)]
+    let rows = shown.into_iter().map(|class| {
+        let name = [shorten(&class.label, LABEL_CHARS_MAX), class.support.to_string()];
+        [name, select(class).map(ratio)].concat()
     });
-    title + &tables::table(&["Class", "Support", "AP", "AP50"], rows)
+    title + &tables::table(&["Class", "Support", first, second], rows)
 }
 
 /// Converts an `f32` to `f64` through decimal text, so that 0.3 does not become
@@ -89,8 +94,12 @@ fn decimal(number: f32) -> Option<f64> {
     number.to_string().parse().ok()
 }
 
-fn class_json(ClassPrecision { label, support, ap, ap50 }: &ClassPrecision) -> Value {
-    json!({ "label": label, "ap": ap, "ap50": ap50, "support": support })
+fn class_json(class: &ClassPrecision) -> Value {
+    let ClassPrecision { label, support, ap, ap50, precision, recall } = class;
+    json!({
+        "label": label, "ap": ap, "ap50": ap50, "support": support,
+        "precision": precision, "recall": recall,
+    })
 }
 
 fn to_json(summary: &RowsSummary, comparison: &Comparison) -> Value {

@@ -11,9 +11,11 @@ mod images;
 use std::collections::BTreeSet;
 
 use dlc_client::ErrorKind;
-use dlc_datasets::{Match, RecordedJob, SavedTable, SavedTableError};
+use dlc_datasets::{Match, RecordedJob, SavedTable, SavedTableError, TableModelError};
 use dlc_evaluation::metrics::CLASSES_MAX;
-use dlc_evaluation::{Classes, EndedJob, EvaluationError, Origin, RowsSummary, Thumbnails};
+use dlc_evaluation::{
+    Classes, EndedJob, EvaluationError, Obstacle, Origin, RowsSummary, Thumbnails,
+};
 use dlc_model::postprocess;
 use dlc_model::postprocess::{classification, detection};
 use dlc_os::progress;
@@ -80,13 +82,13 @@ impl TableRows {
             bar.unset_length();
         }
         for file in self.table.files() {
-            let (reader, truths) = file.load()?;
-            let mut truths = truths.iter();
+            let (reader, index) = file.load()?;
+            let mut inputs = index.into_inputs();
             for row in reader.rows(&schema).map_err(|error| file.error(error))? {
-                let recorded = truths.next().and_then(Option::as_deref);
+                let recorded = inputs.next().and_then(|(_, truth)| truth);
                 let row = row.map_err(|error| file.error(error))?;
                 let found = matcher.as_mut().map(|matcher| matcher.match_row(&row.file));
-                visit(row, found.unwrap_or(Match::Input(recorded)))?;
+                visit(row, found.unwrap_or(Match::Input(recorded.as_deref())))?;
                 bar.inc(1);
             }
         }
@@ -147,9 +149,20 @@ impl TableRows {
         ))
     }
 
+    fn find_obstacle(&self, name: &str, recorded: &RecordedJob) -> Option<Obstacle> {
+        match dlc_datasets::model_of_table(name) {
+            _ if recorded.is_concatenated => Some(Obstacle::Concatenated),
+            Err(TableModelError::Mixed { .. }) => Some(Obstacle::OtherModel),
+            Err(_) if recorded.has_earlier_models => Some(Obstacle::OtherModel),
+            // The rows of vanished inputs match no image of the dataset, and so do not count.
+            _ => recorded.vanished.filter(|_| self.dataset.is_none()).map(Obstacle::Vanished),
+        }
+    }
+
     fn summarize(&self, name: &str, census: Census, recorded: RecordedJob) -> RowsSummary {
         let mut warnings = census.warnings(&recorded);
         warnings.extend(self.describe_newer_file());
+        let obstacle = self.find_obstacle(name, &recorded);
         let is_complete =
             !recorded.is_unfinished && recorded.rows.is_none_or(|rows| rows == census.total());
         // The lowest confidence is an upper bound of a threshold that the table does not record.
@@ -173,6 +186,7 @@ impl TableRows {
             is_complete,
             unmatched: census.unmatched.count,
             warnings,
+            obstacle,
         }
     }
 }
@@ -261,9 +275,6 @@ impl Census {
             ));
         }
         warnings.extend(recorded.vanished.map(|warning| warning.to_string()));
-        if recorded.has_earlier_models {
-            warnings.push("The table may mix the rows of several models or settings.".into());
-        }
         warnings.extend(self.unmatched.describe("without an image in the dataset"));
         warnings.extend(self.repeated.describe("whose image has a newer row"));
         warnings

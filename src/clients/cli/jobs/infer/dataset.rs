@@ -2,7 +2,7 @@
 //! first of these interpretations that applies wins:
 //!
 //! 1. `-` for a list on standard input, an `s3://` address, or a path that begins with `/`, `./` or `../`;
-//! 2. an uploaded dataset;
+//! 2. an uploaded dataset, which is refused if a local directory of its name has other images;
 //! 3. a pattern that matches SDFS files;
 //! 4. an existing local path, or a glob below an existing directory.
 //!
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use dlc_client::datasets::TemporaryDataset;
 use dlc_client::jobs::Unshared;
-use dlc_client::{Client, ClientError, ErrorKind, jobs};
+use dlc_client::{Client, ClientError, ErrorKind, datasets, jobs};
 use dlc_datasets::{Labels, ResultTable, SavedTable, Source};
 use dlc_messages::client::Refusal;
 use dlc_os::progress;
@@ -37,7 +37,7 @@ use crate::error::Failure;
 use crate::{CommandError, NodeKind};
 
 /// The DATASET argument that means a list of paths or URLs on standard input.
-pub(super) const STDIN: &str = "-";
+pub(crate) const STDIN: &str = "-";
 
 /// Why a local path cannot be the dataset of a job. Paths are as the user typed them.
 #[derive(Debug, thiserror::Error)]
@@ -387,6 +387,10 @@ fn find_name(client: &mut Client, dataset: &str, node: NodeKind) -> Result<Strin
         match jobs::check_dataset(client, dataset) {
             // The cluster stores nothing under this name, so go on with the local path.
             Err(ClientError::Refused(Refusal::NoInputs(_))) if is_local() => {}
+            Ok(()) if Path::new(dataset).is_dir() => {
+                datasets::check_same_as_directory(client, dataset)?;
+                return Ok(dataset.into());
+            }
             Ok(()) if is_local() => {
                 notice(&format!(
                     "{dataset} names files that the cluster stores. For the local files, write \

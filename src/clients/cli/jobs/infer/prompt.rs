@@ -1,7 +1,7 @@
 //! The options with which `infer` asks the server of an endpoint about each image.
 
 use std::io::{self, Read as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use dlc_client::jobs::request::RowOptions;
@@ -17,7 +17,8 @@ use crate::NodeKind;
 const PROMPTS: &str = "Prompts";
 /// The name of the endpoint on a node that is started for one command.
 const OWN_ENDPOINT: &str = "private";
-const SCHEMA_BYTES_MAX: u64 = 256 << 10;
+/// The maximum size of the file of a schema or of a prompt.
+const FILE_BYTES_MAX: u64 = 256 << 10;
 
 /// The arguments of `infer` for a model that runs in somebody's server.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
@@ -26,12 +27,16 @@ pub(crate) struct PromptArguments {
     ///
     /// MODEL is then the name that the server knows, and the key comes from $DLC_ENDPOINT_KEY. On a
     /// cluster, give a NAME that `node --endpoint NAME=URL` defines.
-    #[arg(long, value_name = "URL|NAME", requires = "prompt", help_heading = PROMPTS)]
+    #[arg(long, value_name = "URL|NAME", requires = "question", help_heading = PROMPTS)]
     endpoint: Option<String>,
     /// What to ask about each image
     #[arg(long, value_name = "TEXT", requires = "endpoint", help_heading = PROMPTS)]
-    #[arg(allow_hyphen_values = true)]
+    #[arg(allow_hyphen_values = true, group = "question")]
     prompt: Option<String>,
+    /// Read the prompt from a file
+    #[arg(long, value_name = "FILE", requires = "endpoint", help_heading = PROMPTS)]
+    #[arg(group = "question", hide_short_help = true)]
+    prompt_file: Option<PathBuf>,
     /// A JSON Schema for the answers, whose properties become columns
     ///
     /// dlc validates each answer. Without a schema, the column is `text`.
@@ -65,6 +70,9 @@ pub(crate) struct PromptArguments {
     /// The content of `schema`. It may be a pipe, which can be read only once.
     #[arg(skip)]
     schema_text: OnceLock<String>,
+    /// The content of `prompt_file`, likewise.
+    #[arg(skip)]
+    prompt_text: OnceLock<String>,
 }
 
 fn parse_fields(text: &str) -> Result<Map<String, Value>, &'static str> {
@@ -96,9 +104,15 @@ pub enum PromptUsageError {
     /// This option applies only to a model that dlc runs itself.
     #[error("{0} does not apply to a job with --endpoint: remove it")]
     Option(&'static str),
-    /// The file of `--schema` cannot be read.
-    #[error("cannot read the schema {0}: {1}")]
-    Schema(PathBuf, io::Error),
+    /// The file of the schema or of the prompt, as the first field says, cannot be read.
+    #[error("cannot read the {0} {1}: {2}")]
+    Unreadable(&'static str, PathBuf, io::Error),
+    /// `--prompt` was given the name of a file, which the server would get as the question.
+    #[error("--prompt takes a text, and {0} names a file: use --prompt-file")]
+    FileAsPrompt(String),
+    /// `--system` was given the name of a file.
+    #[error("--system takes a text, and {0} names a file: write --system \"$(cat FILE)\"")]
+    FileAsSystem(String),
     /// The prompt or its schema is invalid.
     #[error(transparent)]
     Prompt(#[from] dlc_endpoint::PromptError),
@@ -125,9 +139,22 @@ impl PromptArguments {
 
     /// Returns the prompt for `model`, or `None` if the job has no endpoint.
     pub(super) fn prompt(&self, model: &str) -> Result<Option<Prompt>, PromptUsageError> {
-        let Some((endpoint, text)) = self.endpoint.as_ref().zip(self.prompt.clone()) else {
-            return Ok(None);
+        let Some(endpoint) = &self.endpoint else { return Ok(None) };
+        if let Some(name) = self.system.clone().filter(|text| names_file(text)) {
+            return Err(PromptUsageError::FileAsSystem(name));
+        }
+        let text = match (self.prompt.clone(), &self.prompt_file) {
+            (Some(name), _) if names_file(&name) => {
+                return Err(PromptUsageError::FileAsPrompt(name));
+            }
+            (Some(text), _) => text,
+            (None, path) => {
+                let path = path.as_ref().expect("clap requires a prompt or its file");
+                let text = read_once("prompt", path, &self.prompt_text)?;
+                text.trim_end().replace("\r\n", "\n")
+            }
         };
+        let schema = self.schema.as_ref().map(|path| read_once("schema", path, &self.schema_text));
         let checked = match self.url() {
             Some(url) => url.parse::<BaseUrl>().map(|_| OWN_ENDPOINT),
             None => check_name(endpoint).map(|()| endpoint.as_str()),
@@ -137,26 +164,11 @@ impl PromptArguments {
             model: model.into(),
             text,
             system: self.system.clone(),
-            schema: self.read_schema()?,
+            schema: schema.transpose()?,
             max_tokens: self.max_tokens,
             max_side: self.max_side.unwrap_or(DEFAULT_SIDE),
             fields: self.request_fields.clone().unwrap_or_default(),
         }))
-    }
-
-    fn read_schema(&self) -> Result<Option<String>, PromptUsageError> {
-        let Some(path) = &self.schema else { return Ok(None) };
-        if let Some(text) = self.schema_text.get() {
-            return Ok(Some(text.clone()));
-        }
-        let unreadable = |error| PromptUsageError::Schema(path.clone(), error);
-        let file = std::fs::File::open(path).map_err(unreadable)?;
-        let text = io::read_to_string(file.take(SCHEMA_BYTES_MAX + 1)).map_err(unreadable)?;
-        if text.len() as u64 > SCHEMA_BYTES_MAX {
-            return Err(unreadable(io::ErrorKind::FileTooLarge.into()));
-        }
-        let text = self.schema_text.get_or_init(|| text.trim_start_matches('\u{feff}').into());
-        Ok(Some(text.clone()))
     }
 
     /// Checks that the endpoint suits the kind of `node` that runs the job.
@@ -173,6 +185,31 @@ impl PromptArguments {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns whether `text` is the name of a file, or a mistyped name of a text file.
+fn names_file(text: &str) -> bool {
+    let path = Path::new(text);
+    let has_extension = path.extension().is_some_and(|name| name == "txt" || name == "md");
+    has_extension && !text.contains(char::is_whitespace) || path.exists() && !path.is_dir()
+}
+
+/// Returns the text of the file `path`, which holds the `subject`. Only the first call reads it.
+fn read_once(
+    subject: &'static str,
+    path: &Path,
+    known: &OnceLock<String>,
+) -> Result<String, PromptUsageError> {
+    if let Some(text) = known.get() {
+        return Ok(text.clone());
+    }
+    let unreadable = |error| PromptUsageError::Unreadable(subject, path.into(), error);
+    let file = std::fs::File::open(path).map_err(unreadable)?;
+    let text = io::read_to_string(file.take(FILE_BYTES_MAX + 1)).map_err(unreadable)?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(unreadable(io::ErrorKind::FileTooLarge.into()));
+    }
+    Ok(known.get_or_init(|| text.trim_start_matches('\u{feff}').into()).clone())
 }
 
 /// Refuses the options that concern only the models that dlc runs itself.

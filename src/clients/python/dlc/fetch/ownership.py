@@ -26,7 +26,10 @@ def check(path: Path) -> None:
     found = path.stat()
     if not {path.lstat().st_uid, found.st_uid} <= {0, os.geteuid()}:
         raise FetchError(f"{path} belongs to another user, so dlc does not use it: {_REMEDY}")
-    is_shared = found.st_mode & stat.S_IWGRP and not _is_trusted_group(found.st_gid)
+    # With an access control list, the group's bits limit the rights of every user that it names.
+    is_shared = found.st_mode & stat.S_IWGRP and (
+        not _is_trusted_group(found.st_gid) or _has_access_list(path)
+    )
     if is_shared or found.st_mode & stat.S_IWOTH:
         raise FetchError(
             f"other users can write {path}, so dlc does not use it: {_REMEDY}, or run "
@@ -51,6 +54,14 @@ def check_tree(path: Path) -> None:
     if path.is_dir():
         for entry in path.iterdir():
             check_tree(entry)
+
+
+def _has_access_list(path: Path) -> bool:
+    try:
+        os.getxattr(path, "system.posix_acl_access")
+    except OSError:
+        return False
+    return True
 
 
 def _is_trusted_group(gid: int) -> bool:

@@ -96,7 +96,12 @@ mod tests {
             [(true, Evidence::NeverRead), (false, Evidence::Inconclusive)]
         {
             let witnesses = Some(vec![witness.clone()]);
-            let run = Some(Run { tag: SettingsTag(0), is_repeated, earlier_format: None });
+            let run = Some(Run {
+                tag: SettingsTag(0),
+                is_repeated,
+                earlier_format: None,
+                is_pruning: false,
+            });
             let selection = Selection { run, ..Selection::default() }.into();
             let source = Source { root: "/data".into(), selection, witnesses };
             assert!(evidence(jobs.job(JobId(0)).unwrap(), &source, failure) == expected);

@@ -99,10 +99,10 @@ impl ActiveJob {
     }
 
     /// Tells a node whose tasks have this `size` to decode up to `depth_max` inputs ahead.
-    pub(crate) fn upcoming(&self, size: usize, depth_max: usize) -> UpcomingJob {
-        let Settings { id, ref model, decoding, .. } = self.settings;
+    pub(crate) fn upcoming(&self, job: &Job, size: usize, depth_max: usize) -> UpcomingJob {
+        let Settings { id, ref model, .. } = self.settings;
         let depth = self.prefetch_depth(size).min(depth_max) as u32;
-        UpcomingJob { job: id, model: model.clone(), decoding, depth }
+        UpcomingJob { job: id, model: model.clone(), decoding: job.spec.output.decoding(), depth }
     }
 
     /// Tops up the lease of `node`, and returns up to `size` of its inputs for a task.

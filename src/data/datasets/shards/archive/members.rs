@@ -34,7 +34,13 @@ pub(super) enum MemberError {
          may lack their values: write the archive with `tar --sort=name`, or remove the member"
     )]
     Orphans(String, usize),
+    #[error("{LOST_LABELS}")]
+    LostLabels,
 }
+
+/// The cause in the error row of an archive whose true labels are far from their images.
+pub const LOST_LABELS: &str = "`.cls` members match no image near them, so some images lack their \
+                               true labels: write the archive with `tar --sort=name`";
 
 impl MemberError {
     pub(super) fn into_content(self, name: &str) -> Content {
@@ -76,6 +82,12 @@ impl Members {
             let error = MemberError::Orphans(extension.to_string(), orphans.len());
             Some(error.into_content(&self.sidecars[*orphans.first()?].name))
         });
+        // The label of a deleted image is harmless, as long as every image has its own.
+        let lacks_labels = labels.is_empty() || labels.iter().any(|found| found.index().is_none());
+        let lost_labels = unused_labels
+            .first()
+            .filter(|_| lacks_labels)
+            .map(|index| MemberError::LostLabels.into_content(&self.sidecars[*index].name));
         for (index, image) in std::mem::take(&mut self.images).into_iter().enumerate() {
             let label = labels[index].index().map(|label| &self.sidecars[label].content);
             let truth = label.and_then(|text| truth(text.as_ref().ok()?));
@@ -87,7 +99,7 @@ impl Members {
                 Err(error) => Sample::bare(MemberError::into_content(error, &image.name)),
             });
         }
-        if let Some(content) = orphans {
+        if let Some(content) = orphans.or(lost_labels) {
             push(Sample::bare(content));
         }
         // If the labels are kept, then the error row has reported these members already.

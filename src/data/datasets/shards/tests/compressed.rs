@@ -164,7 +164,12 @@ impl Shard {
     /// Lists the first section in a rerun, and returns its page with the number of bytes read.
     fn begin_rerun(&self, needs_verification: bool) -> (ListedPage, u64) {
         let first = self.root_page().unwrap().findings.shards.remove(0);
-        let run = Some(Run { tag: SettingsTag(0), is_repeated: true, earlier_format: None });
+        let run = Some(Run {
+            tag: SettingsTag(0),
+            is_repeated: true,
+            earlier_format: None,
+            is_pruning: false,
+        });
         let selection = Selection { run, ..Selection::clone(&self.source.selection) };
         let source = self.source.selecting(&selection).resuming(&Decompressors::default());
         self.meter.bytes.store(0, Ordering::Relaxed);

@@ -43,7 +43,12 @@ fn a_malformed_record_is_named_by_its_line() {
 #[test]
 fn a_list_that_ends_within_a_record_keeps_the_earlier_results() {
     let mut shard = Shard::new("l.csv", "path,id\na.png,1\n,2\nb.p", &[]);
-    let run = Some(Run { tag: SettingsTag(0), is_repeated: true, earlier_format: None });
+    let run = Some(Run {
+        tag: SettingsTag(0),
+        is_repeated: true,
+        earlier_format: None,
+        is_pruning: false,
+    });
     shard.source.selection = Selection { run, ..selection("l.csv", &[]) }.into();
     let kinds = Vec::from_iter(shard.files().iter().map(|file| file.identity.unwrap().kind));
     // The truncated record is `Unread`, which makes the table keep the rows of earlier runs.

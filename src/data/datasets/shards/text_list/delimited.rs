@@ -3,7 +3,7 @@
 //! Each record after the header is an entry. A record is *regular* if it has as many fields as the
 //! first record.
 
-use dlc_rows::Value;
+use dlc_rows::{FormulaEscape, Value};
 use dlc_types::source::selection::{Format, Selection};
 
 use super::head::Head;
@@ -41,8 +41,7 @@ impl Fields {
         let (delimiter, head) = find_delimiter(records, usual)?;
         let header = &head.first;
         header.check(header.field_count()).map_err(|cause| header.error(cause))?;
-        let names =
-            Vec::from_iter(header.fields().map(|name| String::from_utf8_lossy(name).into()));
+        let names = Vec::from_iter(header.fields().map(unescape));
         let named = selection.column.as_deref().map(|name| position(&names, name)).transpose()?;
         let address = match (named.flatten(), &selection.column) {
             (Some(address), _) => address,
@@ -73,7 +72,7 @@ impl Fields {
     pub(super) fn sample(&self, record: &Record, row: u64) -> Result<Sample, LineError> {
         record.check(self.names.len())?;
         let value = |index: &usize| match str::from_utf8(record.field(*index)) {
-            Ok(text) => Ok(Value::Text(text.into())),
+            Ok(text) => Ok(Value::Text(FormulaEscape::Text.undo(text).into())),
             Err(_) => Err(LineError::NotUtf8),
         };
         let content = match Content::of_entry(record.field(self.address), row) {
@@ -82,16 +81,21 @@ impl Fields {
             Content::Invalid { cause, .. } if self.delimiter.is_none() => {
                 Content::Malformed { name: Name::Row(row), cause }
             }
+            Content::Address(cell) if self.column.is_some() => {
+                Content::Address(FormulaEscape::Path.undo(&cell).into())
+            }
             content => content,
         };
         Ok(Sample {
             content,
-            truth: self
-                .label
-                .and_then(|index| truth(&String::from_utf8_lossy(record.field(index)))),
+            truth: self.label.and_then(|index| truth(&unescape(record.field(index)))),
             kept: self.kept.iter().map(value).collect::<Result<_, _>>()?,
         })
     }
+}
+
+fn unescape(cell: &[u8]) -> String {
+    FormulaEscape::Text.undo(&String::from_utf8_lossy(cell)).into()
 }
 
 /// Detects the delimiter, and returns it with the file's first records. It should split the header

@@ -1,6 +1,6 @@
 //! Finds the task of a table from the names of its columns.
 
-use dlc_datasets::{SavedTable, SavedTableError, has_predictions};
+use dlc_datasets::{SavedTable, SavedTableError, is_of_classifier};
 use dlc_model::postprocess::classification::USUAL_TOP;
 use dlc_types::job::{BoxField, OutputSpec};
 use dlc_types::model::OutputKind;
@@ -52,7 +52,7 @@ fn of_columns(columns: &[&str]) -> OutputSpec {
     let (scalars, rest) = columns.split_at(error);
     let has_scalars = |names: [&str; 2]| names.iter().all(|name| scalars.contains(name));
     let kind = match rest {
-        _ if has_predictions(columns) => OutputKind::Classification,
+        _ if is_of_classifier(columns) => OutputKind::Classification,
         [_, "embedding", ..] => return OutputSpec::embedding(),
         _ if !has_scalars(["width", "height"]) => OutputKind::Raw,
         [_, "boxes", ..] => OutputKind::Detection,

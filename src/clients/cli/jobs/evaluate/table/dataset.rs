@@ -39,6 +39,10 @@ impl LabelledDataset {
         &self.name
     }
 
+    pub(crate) fn address(&self) -> &str {
+        self.images.address()
+    }
+
     pub(crate) fn truth(&self) -> &GroundTruth {
         &self.truth
     }

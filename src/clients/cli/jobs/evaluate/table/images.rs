@@ -18,6 +18,8 @@ use crate::jobs::infer::dataset::{Dataset, resolve_without_node};
 
 /// Finds the images of a dataset by their names in the column `file`.
 pub(crate) struct DatasetImages {
+    /// The absolute path or the address, with any glob.
+    address: String,
     root: String,
     shares: Shares,
     source: Source,
@@ -43,12 +45,23 @@ impl DatasetImages {
             Some(Unshared::List(list)) => Source::in_memory(&root, selection.into(), list.into()),
             _ => Source::open(&shares, &root, selection.into()).map_err(failed)?,
         };
-        Ok(DatasetImages { root, shares, source, selection: None, lookup: Lookup::default() })
+        Ok(DatasetImages {
+            address,
+            root,
+            shares,
+            source,
+            selection: None,
+            lookup: Lookup::default(),
+        })
     }
 
     /// Takes the `selection` that a listing has found.
     pub(crate) fn with_selection(self, selection: Arc<Selection>) -> DatasetImages {
         DatasetImages { selection: Some(selection), ..self }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
     }
 
     pub(crate) fn root(&self) -> &str {

@@ -1,0 +1,85 @@
+//! Recognizes the images from which a classifier has learned. Its accuracy on them says nothing
+//! about other images.
+
+use std::path::Path;
+
+use dlc_client::{Client, ClientError, datasets};
+use dlc_datasets::Split;
+use dlc_model::manifest::Training;
+use dlc_os::progress;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::selection::{join_glob, split_root};
+
+/// How the dataset of a job relates to that of a [`Training`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Overlap {
+    None,
+    /// One dataset contains the other.
+    Partial,
+    Same,
+}
+
+impl Overlap {
+    /// Compares the dataset that has these `addresses` with that of `training`.
+    pub(crate) fn find(training: &Training, addresses: &[String]) -> Overlap {
+        let pairs = training.datasets.iter().flat_map(|learned| {
+            addresses.iter().map(move |address| Overlap::of(learned.as_ref(), address.as_ref()))
+        });
+        pairs.max().unwrap_or(Overlap::None)
+    }
+
+    fn of(learned: &Path, other: &Path) -> Overlap {
+        let is_test =
+            |name: &std::ffi::OsStr| name.to_str().and_then(Split::of) == Some(Split::Test);
+        match other.strip_prefix(learned) {
+            Ok(rest) if rest.as_os_str().is_empty() => Overlap::Same,
+            // The training has held out the test split.
+            Ok(rest) if rest.iter().any(is_test) => Overlap::None,
+            Ok(_) => Overlap::Partial,
+            Err(_) if learned.starts_with(other) => Overlap::Partial,
+            Err(_) => Overlap::None,
+        }
+    }
+}
+
+/// Returns the address of a job's `dataset` that all its names have in common: a path without
+/// links, also for a directory that was uploaded.
+///
+/// # Errors
+/// The request fails.
+pub(crate) fn address(client: &mut Client, dataset: &str) -> Result<String, ClientError> {
+    if let Some((root, glob)) = split_root(dataset) {
+        let root = if is_in_bucket(&root) { root } else { real_path(&root) };
+        return Ok(join_glob(&root, glob.as_deref()));
+    }
+    Ok(match datasets::origin(client, dataset)? {
+        Some(origin) => join_glob(&origin.directory, origin.pattern.as_deref()),
+        None => dataset.into(),
+    })
+}
+
+/// Returns `path` without links, or as it is if this machine lacks it.
+pub(crate) fn real_path(path: &str) -> String {
+    let _watch = progress::watch(path.as_ref());
+    std::fs::canonicalize(path).map_or(path.into(), |real| real.to_string_lossy().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_test_split_and_other_datasets_have_no_training_images() {
+        for (other, expected) in [
+            ("/data/pets/", Overlap::Same),
+            ("/data", Overlap::Partial),
+            ("/data/pets/train", Overlap::Partial),
+            ("/data/pets/*/*.jpg", Overlap::Partial),
+            ("/data/pets/test", Overlap::None),
+            ("/data/pets/val-*.tar", Overlap::None),
+            ("/data/pets2", Overlap::None),
+        ] {
+            assert_eq!(Overlap::of("/data/pets".as_ref(), other.as_ref()), expected, "{other}");
+        }
+    }
+}

@@ -1,0 +1,44 @@
+"""Remembers the files for which this process has computed rows.
+
+A table in memory does not say which version of a file it describes, and a stranger's table can name
+any image. So without the argument `images`, `show` draws only these files.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+# The oldest names are forgotten once all have this size.
+_BYTES_MAX = 64 << 20
+
+
+class _Names:
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.arrays: deque[pa.Array] = deque()
+        self.bytes = 0
+
+
+_names = _Names()
+
+
+def remember(rows: pa.Table | pa.RecordBatch) -> None:
+    """Records the column `file` of the result of a job, without copying it."""
+    column = rows.column("file")
+    with _names.lock:
+        for array in getattr(column, "chunks", [column]):
+            _names.arrays.append(array)
+            _names.bytes += array.nbytes
+        while _names.bytes > _BYTES_MAX and len(_names.arrays) > 1:
+            _names.bytes -= _names.arrays.popleft().nbytes
+
+
+def is_remembered(file: str) -> bool:
+    """Returns whether `remember` has got a row with this `file`."""
+    with _names.lock:
+        return any(array.index(file).as_py() >= 0 for array in reversed(_names.arrays))

@@ -96,8 +96,7 @@ impl<'a> Jobs<'a> {
         std::os::unix::fs::symlink("images", run.dir.join("share/link")).expect("create the link");
         let model = onnx::columns(3, CLASSES.into());
         std::fs::write(run.dir.join(format!("{MODEL}.onnx")), model).expect("write the model");
-        // By default, the edges would be cropped.
-        let config = format!(r#"{{"size": {CLASSES}}}"#);
+        let config = format!(r#"{{"size": {CLASSES}, "do_normalize": true}}"#);
         std::fs::write(run.dir.join("preprocessor_config.json"), config).expect("write the file");
         crate::audit::wait_for_recovery(run, || {});
         let images = images.display().to_string();

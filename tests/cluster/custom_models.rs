@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use image::{Rgb, RgbImage};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, TIMEOUT, dlc_command, wait_until, write_examples};
 
 /// Writes four 4x4 images, each with a different bright column.
@@ -23,7 +23,7 @@ pub fn draw_bars(dir: &Path) {
 /// Writes a model that predicts the brightest column, and a `config.json` with its labels.
 fn write_model(dir: &Path, labels: &str) {
     std::fs::create_dir_all(dir).unwrap();
-    std::fs::write(dir.join("model.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("model.onnx"), columns(3, 4));
     let config = format!("{{\"id2label\": {labels}}}");
     std::fs::write(dir.join("config.json"), config).unwrap();
 }
@@ -57,7 +57,7 @@ fn an_onnx_file_is_published_on_its_first_use() {
     assert_eq!(names(&cluster), ["model", "second"]);
 
     // A labels file that is added or changed later applies to the same model.
-    std::fs::write(dir.join("late.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("late.onnx"), columns(3, 4));
     assert_eq!(labels("n1", "late.onnx", &cluster), "0123");
     std::fs::write(dir.join("labels.txt"), "e\nf\ng\nh\n").unwrap();
     assert_eq!(labels("n2", "late", &cluster), "efgh");
@@ -131,7 +131,7 @@ fn importing_and_removing_a_model_leave_the_users_sdfs_files_alone() {
     let before = files();
     let infer = ["infer", "mine.onnx", "bars", "--out", "-"];
     // This passes the client's checks, and fails on the node: the model has four outputs.
-    std::fs::write(dir.join("mine.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("mine.onnx"), columns(3, 4));
     std::fs::write(dir.join("labels.txt"), "a\nb\nc\n").unwrap();
     let error = cluster.refused("n1", &infer);
     assert!(error.contains("has 3 labels, but its output \"columns\" has 4"), "{error}");
@@ -203,7 +203,7 @@ fn any_model_can_be_the_backbone_of_a_probe() {
             image.save(dir.join(format!("sides/{class}/{shade}.png"))).unwrap();
         }
     }
-    std::fs::write(dir.join("columns.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("columns.onnx"), columns(3, 4));
     let labels = |cluster: &Cluster, model: &str| -> Vec<String> {
         let args = ["infer", model, "./bars/bar{0,3}.png", "--out", "-"];
         let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &args);

@@ -139,7 +139,9 @@ fn the_rows_of_a_tree_have_its_relative_paths_and_labels() {
     cluster.ok("n1", &["upload_data", "digits"]);
     cluster.ok("n1", &["upload_data", "next", "--name", "digits2"]);
     cluster.ok("n1", &["infer", "lenet", "digits/", "1"]);
-    cluster.ok("n1", &["upload_data", "next", "--name", "digits"]);
+    fs::remove_dir_all(dir.join("digits")).unwrap();
+    fs::rename(dir.join("next"), dir.join("digits")).unwrap();
+    cluster.ok("n1", &["upload_data", "digits"]);
     cluster.ok("n1", &["delete", "--dataset", "digits"]);
     cluster.wait_for_jobs("n1", TIMEOUT);
     assert_eq!(cluster.result("n1", 0), expected);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
-use test_support::onnx::{columns, file, floats, graph, node, value};
+use test_support::onnx::{columns, file, floats, graph, node, save_model, value};
 use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process};
 
@@ -35,7 +35,7 @@ fn write_inputs(dir: &Path) {
     let kernel = floats("kernel", &[4, 3, 3, 3], &weights);
     let input = value("image", 1, &[-1, 3, 8, 8]);
     let model = file(graph(&nodes, &[kernel], &[input], &[value("features", 1, &[-1, 4])]));
-    fs::write(dir.join("net.onnx"), model).unwrap();
+    save_model(dir.join("net.onnx"), model);
 }
 
 fn start(cluster: &mut Cluster, dir: &Path, name: &str, configure: impl FnOnce(&mut Command)) {
@@ -195,7 +195,7 @@ fn an_idle_model_is_unloaded_only_if_the_gpu_is_full() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         write_inputs(dir);
-        fs::write(dir.join("other.onnx"), columns(3, 4)).unwrap();
+        save_model(dir.join("other.onnx"), columns(3, 4));
         let mut cluster = Cluster::without_models(dir);
         let gpus = SimulatedGpus { free_bytes, ..SimulatedGpus::ONE };
         start(&mut cluster, dir, "gpu", |node| gpus.attach(node, &dir.join("libraries")));
@@ -218,7 +218,7 @@ fn gpu_and_cpu_nodes_share_a_job() {
     for number in 0..IMAGES {
         fs::write(dir.join(format!("photos/{number}.png")), png(number % 4)).unwrap();
     }
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     let mut cluster = Cluster::without_models(dir);
     let slow = SimulatedGpus { image_seconds: 0.02, batch_max: 4, ..SimulatedGpus::ONE };
     start(&mut cluster, dir, "gpu", |node| slow.attach(node, &dir.join("libraries")));

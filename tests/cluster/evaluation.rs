@@ -6,7 +6,7 @@ use std::process::Command;
 use dlc_types::Rng;
 use image::{ImageBuffer, Luma, Rgb, RgbImage};
 use serde_json::json;
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Browser, Cluster, TIMEOUT, skipped};
 
 /// Text that would inject an HTML element into the report if it were not escaped.
@@ -24,7 +24,7 @@ struct Example {
 /// confidence falls from each example to the next, for the first hundred.
 fn write_model_and_dataset(dir: &Path, labels: &[&str], examples: &[Example]) {
     let size = labels.len() as u32;
-    std::fs::write(dir.join("bars.onnx"), columns(3, size.into())).unwrap();
+    save_model(dir.join("bars.onnx"), columns(3, size.into()));
     std::fs::write(dir.join("labels.txt"), labels.join("\n")).unwrap();
     std::fs::create_dir(dir.join("val")).unwrap();
     let mut csv = String::from("file,label\n");
@@ -181,9 +181,11 @@ fn each_reader_warns_of_vanished_inputs_unless_the_table_has_append() {
     std::fs::remove_file(dir.path().join("val/3.png")).unwrap();
     for (job, option) in [(1, ""), (2, " --append")] {
         let is_expected = option.is_empty();
+        let infer = format!("infer bars.onnx val --out tables/val/{option}");
+        let summary = cluster.json("n1", &Vec::from_iter(infer.split(' ')));
+        assert_eq!(summary["accuracy"].is_null(), is_expected);
         for line in [
-            format!("infer bars.onnx val --out tables/val/ --report {job}.html{option}"),
-            format!("evaluate {job}"),
+            format!("evaluate {job} --report {job}.html"),
             "evaluate tables/val/ --dataset val".into(),
             "evaluate tables/val/ --report table.html".into(),
             format!("results {job} {job}.parquet"),
@@ -223,15 +225,15 @@ fn absent_files_foreign_labels_and_twelve_bit_images_are_reported() {
         assert!(cluster.ok("n1", &["evaluate", job]).contains("1 of the 7 labelled files"));
     }
 
-    run_job(&cluster, "scans");
+    cluster.ok("n1", &["infer", "bars.onnx", "scans"]);
+    let notices = cluster.dlc("n1", &["wait", "2"]).stderr;
     let evaluation = cluster.json("n1", &["evaluate", "2"]);
     assert!(evaluation["accuracy"].is_null(), "{evaluation}");
     assert_eq!(evaluation["unknown_labels"], json!(["monday"]));
     let jobs = cluster.json("n1", &["job_info"]).to_string();
     assert_eq!(jobs.matches("\"accuracy\":null").count(), 1, "{jobs}");
-    let notices = cluster.dlc("n1", &["wait", "2"]).stderr;
     assert!(
-        ["2 warnings", "16-bit", "monday/"].iter().all(|text| notices.contains(text)),
+        ["2 error rows", "16-bit", "monday/"].iter().all(|text| notices.contains(text)),
         "{notices}"
     );
 }

@@ -174,8 +174,14 @@ fn each_model_gets_the_preprocessing_and_labels_of_its_exporter() {
     cluster.ok("n1", &["put", "image.png", "image.png"]);
     for (number, (file, side_files, labels, probabilities)) in cases().into_iter().enumerate() {
         let model_path = write_case(&dir.path().join(format!("case{number}")), &file, &side_files);
-        let row =
-            cluster.json("n1", &["infer", &model_path, "image.png", "--top", "3", "--out", "-"]);
+        let infer = ["infer", &model_path, "image.png", "--top", "3", "--out", "-"];
+        // If nothing states the preprocessing, the refusal proposes what is usual for the exporter.
+        let refusal = cluster.dlc("n1", &infer).stderr;
+        if let Some(settings) = refusal.lines().find(|line| line.starts_with('{')) {
+            let file = Path::new(&model_path).with_file_name("preprocessor_config.json");
+            std::fs::write(file, settings).unwrap();
+        }
+        let row = cluster.json("n1", &infer);
         for (label, probability) in labels.split(',').zip(probabilities) {
             let mut found =
                 row["top"].as_array().unwrap().iter().filter(|entry| entry["label"] == label);

@@ -101,14 +101,13 @@ embeddings/ has 4 rows: 4 computed in TIME (RATE), SIZE";
 }
 
 #[test]
-fn settings_appear_at_the_first_use_and_whenever_they_are_a_guess() {
+fn settings_are_required_and_appear_at_the_first_use() {
     let user = User::new();
     user.write("net.onnx", columns(3, 4));
     user.write("labels.txt", LABELS);
     let infer = "infer net.onnx photos -o rows.csv";
-    for _ in 0..2 {
-        assert!(user.ok(infer).contains("a guess"));
-    }
+    let (status, refusal) = user.run(infer);
+    assert!(status == 1 && refusal.contains("save them as preprocessor_config.json"), "{refusal}");
     user.write("preprocessor_config.json", PROCESSOR);
     assert!(user.ok(infer).starts_with("net.onnx: images "));
     assert_eq!(user.ok(infer), "wrote 4 rows to rows.csv in TIME (RATE), SIZE");
@@ -137,6 +136,7 @@ fn the_rows_of_an_earlier_model_give_its_successor_no_accuracy() {
     draw_bars(&user.path("classes/a"));
     draw_bars(&user.path("classes/b"));
     user.write("net.onnx", columns(3, 4));
+    user.write("preprocessor_config.json", PROCESSOR);
     user.write("labels.txt", "w\nx\ny\nz\n");
     user.ok("infer net.onnx classes -o rows/");
     user.write("labels.txt", "a\nb\nc\nd\n");

@@ -9,7 +9,9 @@ use std::process::Output;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, SystemTime};
 
-use test_support::onnx::{columns, external, file, graph, integer, integers, node, value};
+use test_support::onnx::{
+    IMAGENET_SETTINGS, columns, external, file, graph, integer, integers, node, value,
+};
 
 use crate::custom_models::draw_bars;
 use crate::standalone::{dlc, text};
@@ -46,6 +48,9 @@ fn serve_files(files: Vec<(&'static str, Vec<u8>)>, faults: &[Fault]) -> (String
             let request = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
             let file = files.iter().find(|(name, _)| request[0].contains(&format!("/{name} ")));
             let (head, body) = match file {
+                None if request[0].contains("/preprocessor_config.json ") => {
+                    respond(IMAGENET_SETTINGS.as_bytes(), 0, Some(Fault::IgnoredRange))
+                }
                 None => ("404 Not Found".into(), &[][..]),
                 Some(_) if request[0].starts_with("HEAD") => ("200 OK".into(), &[][..]),
                 Some((_, content)) => {

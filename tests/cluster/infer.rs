@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use image::RgbImage;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, TIMEOUT, dlc_command, key_file, wait_until};
 
 use crate::stall::Stall;
@@ -18,7 +18,7 @@ pub const IMAGES: usize = 20;
 
 /// Writes the classifier `net.onnx`, and [`IMAGES`] images in `photos`.
 pub fn write_model_and_photos(dir: &Path) {
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     fs::create_dir(dir.join("photos")).unwrap();
     for index in 0..IMAGES {
         RgbImage::new(4, 4).save(dir.join(format!("photos/{index}.png"))).unwrap();

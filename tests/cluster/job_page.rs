@@ -7,7 +7,7 @@ use std::path::Path;
 use dlc_messages::datasets::TEMPORARY_TTL;
 use serde_json::{Value, json};
 use test_support::detectors::{red_rectangle, yolov8};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Browser, Cluster, TIMEOUT, skipped, wait_until};
 
 use crate::dashboard::{get, send};
@@ -143,7 +143,7 @@ fn the_page_follows_a_detection_job_through_a_failover() {
 fn a_token_of_the_dashboard_shows_images_of_rows_but_submits_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     fs::create_dir(dir.join("photos")).unwrap();
     fs::write(dir.join("photos/29.png"), png(29)).unwrap();
     fs::write(dir.join("photos/list.txt"), "29.png\n").unwrap();
@@ -188,7 +188,7 @@ fn the_rows_of_a_table_show_only_the_images_that_they_were_computed_from() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let at = |name: &str| dir.join(name).display().to_string();
-    fs::write(at("net.onnx"), columns(3, 4)).unwrap();
+    save_model(at("net.onnx"), columns(3, 4));
     for directory in ["photos", "tables"] {
         fs::create_dir(at(directory)).unwrap();
     }
@@ -237,7 +237,7 @@ fn the_rows_of_a_table_show_only_the_images_that_they_were_computed_from() {
 fn the_sample_of_the_gallery_is_limited_in_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     fs::create_dir(dir.join("photos")).unwrap();
     fs::write(dir.join("photos/0.png"), png(0)).unwrap();
     // The gallery does not show these notes, but they count. 63 such rows fit in 32 MiB.
@@ -256,7 +256,7 @@ fn the_sample_of_the_gallery_is_limited_in_bytes() {
 fn true_labels_and_an_accuracy_are_shown_if_the_model_has_most_classes() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    fs::write(dir.join("net.onnx"), columns(3, 2)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 2));
     fs::write(dir.join("labels.txt"), "cat\ndog").unwrap();
     // The model classifies each of these images as a cat.
     let image = image::GrayImage::from_fn(2, 2, |x, _| [if x == 0 { 255 } else { 0 }].into());
@@ -297,7 +297,7 @@ Promise.all([...document.querySelectorAll('figure:has([src])')].map(async (figur
 fn the_page_of_embeddings_shows_the_images_of_nearest_neighbors() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     fs::create_dir(dir.join("photos")).unwrap();
     for shade in [100, 130, 160, 190, 220] {
         let image =
@@ -380,7 +380,7 @@ fn the_overview_stays_short_with_a_hundred_nodes_and_jobs() {
 fn the_page_says_once_that_uploaded_images_have_expired() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     crate::custom_models::draw_bars(&dir.join("photos"));
     let cluster = start_cluster(dir, 1);
     cluster.ok("n1", &["infer", "net.onnx", "photos", "-o", "-"]);

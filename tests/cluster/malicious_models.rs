@@ -4,7 +4,8 @@ use std::os::unix::fs::symlink;
 
 use image::{Rgb, RgbImage};
 use test_support::onnx::{
-    columns, external, file, floats, graph, integer, integers, node, subgraph, value, weights,
+    columns, external, file, floats, graph, integer, integers, node, save_model, subgraph, value,
+    weights,
 };
 use test_support::{Cluster, TIMEOUT};
 
@@ -104,7 +105,7 @@ fn a_model_that_fails_after_warm_up_fails_only_the_triggering_images() {
         test_support::repeat_files(&dir.join("white.png"), 1, 500);
         cluster.ok("n1", &["upload_data", "white.png", "500"]);
         cluster.ok("n1", &["infer", "endless", "white.png", "100"]);
-        std::fs::write(dir.join("good.onnx"), columns(3, 4)).unwrap();
+        save_model(dir.join("good.onnx"), columns(3, 4));
         cluster.ok("n1", &["infer", "good.onnx", "bars", "--out", "-"]);
         assert_eq!(cluster.json("n1", &["job_info"])["jobs"][2]["status"], "IN_PROGRESS");
         cluster.wait_for_members(count);
@@ -189,7 +190,7 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         let error = cluster.refused("n1", &["infer", "huge.onnx", "bars", "--out", "-"]);
         assert!(error.contains("32.2 GB"), "{error}");
         // Other models keep working while the endless one is warming up.
-        std::fs::write(dir.join("good.onnx"), &valid).unwrap();
+        save_model(dir.join("good.onnx"), &valid);
         cluster.ok("n2", &["infer", "good.onnx", "bars", "--out", "-"]);
     });
     cluster.wait_for_members(2);

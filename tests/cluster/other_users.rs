@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
 use std::path::Path;
 
 use tempfile::TempDir;
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, TIMEOUT, wait_until};
 
 use crate::custom_models::draw_bars;
@@ -21,7 +21,7 @@ fn home() -> Option<TempDir> {
     }
     let home = tempfile::tempdir().unwrap();
     draw_bars(&home.path().join("bars"));
-    fs::write(home.path().join("m.onnx"), columns(3, 4)).unwrap();
+    save_model(home.path().join("m.onnx"), columns(3, 4));
     fs::create_dir(home.path().join("public")).unwrap();
     fs::set_permissions(home.path().join("public"), Permissions::from_mode(0o1777)).unwrap();
     Some(home)

@@ -12,7 +12,7 @@ use parquet::record::RowAccessor as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, Disk, Process, dlc_command};
 
 use crate::infer::{IMAGES, start_stalled, write_model_and_photos};
@@ -98,7 +98,7 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
 }
 
 #[test]
-fn a_shard_that_loses_all_images_loses_its_rows_only_with_prune() {
+fn a_shard_that_loses_all_images_keeps_its_rows_until_it_is_deleted_and_pruned() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
     write_model_and_photos(home);
@@ -115,6 +115,8 @@ fn a_shard_that_loses_all_images_loses_its_rows_only_with_prune() {
     assert_eq!(run(&[]), [2 * images, 2 * images, 0, 0]);
     fs::write(home.join("set/1.tar"), empty).unwrap();
     assert_eq!(run(&[]), [2 * images, 0, 0, 0]);
+    assert_eq!(run(&["--prune"]), [2 * images, 0, 0, 0]);
+    fs::remove_file(home.join("set/1.tar")).unwrap();
     assert_eq!(run(&["--prune"]), [images, 0, 0, images]);
     assert_eq!(run(&[]), [images, 0, 0, 0]);
 }
@@ -264,7 +266,7 @@ fn other_tools_write_the_shards_and_read_the_parts() {
     let dir = dir.path();
     let Some(store) = Minio::start(&dir.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
     test_support::write_examples("roses", 12, &dir.join("site/photos"));
-    fs::write(dir.join("net.onnx"), columns(3, 8)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 8));
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let mut cluster = Cluster::without_models(dir);
     let mut node = cluster.node_command("n1", &["--join", "--share", "site", "--writable", "out"]);

@@ -11,7 +11,8 @@ const INPUTS: usize = 40;
 const POISONOUS: [usize; 2] = [13, 30];
 /// The libjpeg functions that the node looks up, without their prefix `jpeg_`.
 const LIBJPEG_FUNCTIONS: &str = "std_error CreateDecompress destroy_decompress mem_src read_header \
-    start_decompress read_scanlines crop_scanline has_multiple_scans calc_output_dimensions";
+    start_decompress read_scanlines crop_scanline skip_scanlines has_multiple_scans \
+    calc_output_dimensions";
 
 /// Installs the programs in `dir/bin`, and in `dir/lib` a libjpeg whose functions dereference a null
 /// pointer. Returns the path of `node`.

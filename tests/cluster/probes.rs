@@ -2,19 +2,23 @@
 
 use std::fs;
 use std::io::Cursor;
+use std::ops::Range;
 use std::path::Path;
 
 use image::{ImageFormat, Rgb, RgbImage};
 use serde_json::{Value, json};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 
 use crate::standalone::{dlc, text};
 
 /// Writes images for `columns.onnx` in which `column` is bright.
 fn write_class(directory: &Path, column: u32, count: u8) {
     fs::create_dir_all(directory).unwrap();
+    // A test image that is a copy of a training image would not count.
+    let dark = if directory.iter().any(|name| name == "val") { 40 } else { 9 };
     for shade in 150..150 + count {
-        let image = RgbImage::from_fn(4, 4, |x, _| Rgb([if x == column { shade } else { 9 }; 3]));
+        let image =
+            RgbImage::from_fn(4, 4, |x, _| Rgb([if x == column { shade } else { dark }; 3]));
         image.save(directory.join(format!("{shade}.png"))).unwrap();
     }
 }
@@ -31,7 +35,7 @@ fn run(home: &Path, line: &str, status: i32) -> String {
 fn a_probe_outlives_its_private_node_and_a_report_shows_its_accuracy() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    fs::write(home.join("columns.onnx"), columns(3, 4)).unwrap();
+    save_model(home.join("columns.onnx"), columns(3, 4));
     write_class(&home.join("sides/train/left"), 0, 6);
     write_class(&home.join("elsewhere"), 3, 6);
     std::os::unix::fs::symlink("../../elsewhere", home.join("sides/train/right")).unwrap();
@@ -89,8 +93,8 @@ fn wide_image(side: &str, shade: u8) -> Vec<u8> {
     file.into_inner()
 }
 
-/// Writes a WebDataset with `count` wide images of each side. Only `wrong.png` is mislabelled.
-fn write_shard(path: &Path, count: u8) {
+/// Writes a WebDataset with wide images of each side in these `shades`. Only `wrong.png` is mislabelled.
+fn write_shard(path: &Path, shades: Range<u8>) {
     let mut shard = tar::Builder::new(fs::File::create(path).unwrap());
     let mut add_sample = |key: &str, image: &[u8], label: &str| {
         for (extension, content) in [("png", image), ("cls", label.as_bytes())] {
@@ -100,7 +104,7 @@ fn write_shard(path: &Path, count: u8) {
         }
     };
     for side in ["left", "right"] {
-        for shade in 150..150 + count {
+        for shade in shades.clone() {
             add_sample(&format!("{side}{shade}"), &wide_image(side, shade), side);
         }
     }
@@ -112,16 +116,17 @@ fn write_shard(path: &Path, count: u8) {
 fn a_probe_sees_the_whole_images_of_shards_and_reports_their_label_errors() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    fs::write(home.join("columns.onnx"), columns(3, 4)).unwrap();
+    save_model(home.join("columns.onnx"), columns(3, 4));
     fs::create_dir_all(home.join("shards/data")).unwrap();
-    write_shard(&home.join("shards/data/train-0.tar"), 60);
-    write_shard(&home.join("shards/data/test-0.tar"), 2);
+    write_shard(&home.join("shards/data/train-0.tar"), 150..210);
+    write_shard(&home.join("shards/data/test-0.tar"), 240..242);
     let train = |line: &str| -> Value {
         let line = format!("--json train {line} --model columns.onnx");
         serde_json::from_str(&run(home, &line, 0)).unwrap()
     };
     let whole = train("whole shards --report page.html");
-    assert_eq!([&whole["images"], &whole["accuracy"]], [126.0, 0.8]);
+    // The wrong test image is a copy of a training image, and so does not count.
+    assert_eq!([&whole["images"], &whole["accuracy"]], [126.0, 1.0]);
     let report = fs::read_to_string(home.join("page.html")).unwrap();
     // Both wrong images are copies of `left200.png`.
     assert!(report.contains("Copies with different labels: 3 images"), "{whole}");
@@ -143,7 +148,7 @@ fn a_probe_sees_the_whole_images_of_shards_and_reports_their_label_errors() {
 fn a_table_of_results_is_no_dataset_but_a_list_is() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path();
-    fs::write(home.join("columns.onnx"), columns(3, 4)).unwrap();
+    save_model(home.join("columns.onnx"), columns(3, 4));
     write_class(&home.join("sides/left"), 0, 5);
     write_class(&home.join("sides/right"), 3, 5);
     for table in ["table/", "rows.parquet", "rows.jsonl", "rows.csv"] {

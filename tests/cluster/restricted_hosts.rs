@@ -10,7 +10,7 @@ use std::process::Command;
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, Process, TIMEOUT, wait_until};
 
 use crate::shards::png;
@@ -33,7 +33,7 @@ pub fn without<'a>(command: &'a mut Command, calls: &[libc::c_long]) -> &'a mut 
 fn write_inputs(dir: &Path) {
     fs::create_dir_all(dir.join("photos/cats")).unwrap();
     fs::write(dir.join("photos/cats/0.png"), png(0)).unwrap();
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
 }
 
 /// Runs `command` with a private node, and returns its stdout and stderr.

@@ -16,7 +16,7 @@ use dlc_runners::ModelLoader;
 use dlc_types::model::precision::Precision;
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::measurements::memory_kib;
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, Process, TIMEOUT, executable, repeat_files, root, wait_until};
 
 use crate::custom_models::draw_bars;
@@ -26,7 +26,7 @@ const INFER_LENET: [&str; 5] = ["infer", "lenet", "bars", "--out", "-"];
 
 fn write_inputs(dir: &Path) {
     draw_bars(&dir.join("bars"));
-    fs::write(dir.join("columns.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("columns.onnx"), columns(3, 4));
 }
 
 /// Reads a file in `/proc/PID`, which is empty if the process has ended.

@@ -13,7 +13,7 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 use serde_json::Value;
 use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, Output, Process};
 
 use crate::standalone::{dlc, text};
@@ -66,7 +66,7 @@ pub fn parquet_shard(shard: usize) -> Vec<u8> {
 
 /// Writes `net.onnx`, and all images into `photos`.
 pub fn write_model_and_photos(dir: &Path) {
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     fs::create_dir(dir.join("photos")).unwrap();
     for number in 0..SHARDS * SHARD_IMAGES {
         fs::write(dir.join(format!("photos/{number}.png")), png(number)).unwrap();

@@ -29,7 +29,7 @@ fn write_model(path: &Path, weight: f32) {
     ];
     let inputs = [value("image", 1, &[-1, 3, 4, 4])];
     let model = file(graph(&nodes, &[weights], &inputs, &[value("columns", 1, &[-1, 4])]));
-    fs::write(path, model).unwrap();
+    test_support::onnx::save_model(path, model);
     fs::write(path.with_file_name("labels.txt"), "a\nb\nc\nd\n").unwrap();
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use parquet::file::reader::SerializedFileReader;
 use parquet::record::{ListAccessor as _, RowAccessor as _};
 use serde_json::{Value, json};
-use test_support::onnx::{columns, file, graph, integer, integers, node, value};
+use test_support::onnx::{columns, file, graph, integer, integers, node, save_model, value};
 use test_support::{Cluster, dlc_command};
 
 use crate::custom_models::draw_bars;
@@ -74,7 +74,7 @@ fn a_job_gives_labels_and_embeddings_from_one_pass() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let cluster = start(dir.path());
-    std::fs::write(at("net.onnx"), model(&["pooler_output", "columns"])).unwrap();
+    save_model(at("net.onnx"), model(&["pooler_output", "columns"]));
     std::fs::write(at("labels.txt"), "a\nb\nc\nd\n").unwrap();
     let infer = "infer net.onnx bar.png --top 2 --embeddings";
     assert_refused(&cluster, &format!("{infer} --out -"), "CSV cannot hold embeddings");
@@ -109,10 +109,8 @@ fn a_job_gives_labels_and_embeddings_from_one_pass() {
         }
     }
     assert_refused(&cluster, "results 0 job.csv", "CSV cannot hold embeddings");
+    assert_refused(&cluster, "get 0.csv job.csv", "run `results 0 FILE.parquet`");
     assert!(!at("job.csv").exists());
-    run(&cluster, "get 0.csv job.csv");
-    let csv = std::fs::read_to_string(at("job.csv")).unwrap();
-    assert!(csv.starts_with("file,label,confidence,error\nbar0.png,a,"), "{csv}");
 
     // libtorch also computes the label and the embedding in one forward pass.
     let digit = parse_lines(&run(&cluster, "--json infer lenet bar.png --embeddings --out -"));
@@ -124,7 +122,7 @@ fn a_job_gives_labels_and_embeddings_from_one_pass() {
 fn an_embedding_model_is_not_given_labels() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = start(dir.path());
-    std::fs::write(dir.path().join("net.onnx"), model(&["tokens", "pooler_output"])).unwrap();
+    save_model(dir.path().join("net.onnx"), model(&["tokens", "pooler_output"]));
     // These labels belong to the classifier that the model was cut from.
     std::fs::write(dir.path().join("labels.txt"), "cat\ndog\n").unwrap();
     assert_refused(&cluster, "infer net.onnx bar.png --out -", "\"pooler_output\" as an embedding");
@@ -146,7 +144,7 @@ fn tables_flow_through_pipes_and_standard_output() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let cluster = start(dir.path());
-    std::fs::write(at("net.onnx"), columns(3, 4)).unwrap();
+    save_model(at("net.onnx"), columns(3, 4));
     let infer = "infer net.onnx bar.png";
     let printed = run(&cluster, &format!("{infer} --out -"));
     run(&cluster, "results 0 rows.parquet");
@@ -178,7 +176,7 @@ fn only_an_empty_file_or_an_unedited_table_is_replaced() {
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     let cluster = start(dir.path());
-    std::fs::write(dir.path().join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.path().join("net.onnx"), columns(3, 4));
     run(&cluster, "infer net.onnx bar.png");
     run(&cluster, "wait 0");
     for (number, command) in ["infer net bar.png --out", "results 0"].iter().enumerate() {
@@ -187,20 +185,18 @@ fn only_an_empty_file_or_an_unedited_table_is_replaced() {
             ("checked.csv", "file,label,confidence,error,checked\n"),
             ("metadata.jsonl", "{\"file\":\"bar0.png\",\"label\":\"cat\"}\n"),
             ("notes.parquet", "notes"),
+            ("copied.csv", "file,label,confidence,error\na,b,1,\n"),
         ] {
             write(name, text);
             assert_refused(&cluster, &format!("{command} {name}"), "not an earlier output");
             assert_eq!(read(name), text);
         }
-        // The cache has no record of these files.
-        for (name, text) in [("empty", ""), ("copied", "file,label,confidence,error\na,b,1,\n")] {
-            let name = format!("{name}{number}.csv");
-            write(&name, text);
-            run(&cluster, &format!("{command} {name}"));
-            assert_eq!(read(&name).lines().count(), 6);
-            write(&name, &read(&name).replace("bar0", "corrected"));
-            assert_refused(&cluster, &format!("{command} {name}"), "has changed since");
-        }
+        let name = format!("empty{number}.csv");
+        write(&name, "");
+        run(&cluster, &format!("{command} {name}"));
+        assert_eq!(read(&name).lines().count(), 6);
+        write(&name, &read(&name).replace("bar0", "corrected"));
+        assert_refused(&cluster, &format!("{command} {name}"), "has changed since");
     }
     let report = "infer net bar.png --out new.csv --report labels.csv";
     assert_refused(&cluster, report, "not an earlier output");
@@ -209,7 +205,7 @@ fn only_an_empty_file_or_an_unedited_table_is_replaced() {
         run(&cluster, &format!("infer net bar.png --top 3 --out {name}"));
         run(&cluster, &format!("results 0 {name}"));
     }
-    // Without a record, only Parquet shows that dlc has written a table with other columns.
+    // Without a record, only Parquet shows that dlc has written a table.
     std::fs::remove_dir_all(dir.path().join("cache/dlc/outputs")).unwrap();
     run(&cluster, "infer net bar.png --top 2 --out any.parquet");
     assert_refused(&cluster, "infer net bar.png --top 2 --out any.csv", "not an earlier output");

@@ -42,7 +42,6 @@ fn boxes_are_in_pixels_of_the_upright_full_size_image() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     std::fs::create_dir(dir.join("images")).unwrap();
-    // DETR decodes the JPEG at half its size.
     let expected = [(320, 160, [200, 20, 280, 60]), (640, 960, [40, 600, 240, 880])];
     let [wide, tall] =
         expected.map(|(width, height, corners)| red_rectangle(width, height, corners));
@@ -96,7 +95,9 @@ fn a_model_with_several_heads_runs_as_the_options_or_an_edited_manifest_say() {
     let dir = dir.path();
     std::fs::create_dir(dir.join("images")).unwrap();
     RgbImage::from_pixel(9, 9, Rgb([131, 124, 255])).save(dir.join("images/0.png")).unwrap();
-    write_model(&dir.join("net"), &two_heads(), &[("labels.txt", "red\ngreen\nblue")]);
+    let settings = r#"{"size": 8, "image_mean": 0.50196078, "image_std": 0.00392157}"#;
+    let files = [("labels.txt", "red\ngreen\nblue"), ("preprocessor_config.json", settings)];
+    write_model(&dir.join("net"), &two_heads(), &files);
     let cluster = Cluster::with_nodes(dir, 1);
     cluster.ok("n1", &["upload_data", "images"]);
     let model = "net/model.onnx";

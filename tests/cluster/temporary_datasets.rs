@@ -13,12 +13,12 @@ use dlc_types::model::ModelKey;
 use dlc_types::parts::PartsSpec;
 use dlc_types::{Digest, ModelName};
 use image::{Rgb, RgbImage};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, TIMEOUT, dlc_command, keyring, wait_until};
 
 /// Starts a node that shares `shared`. The directory `local` has the same files.
 fn start(dir: &Path) -> Cluster {
-    fs::write(dir.join("net.onnx"), columns(3, 4)).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, 4));
     for root in ["shared", "local"].map(|name| dir.join(name)) {
         for (class, name) in [(0, "0/1.png"), (0, "0/line\nbreak.png"), (1, "1/2.png")] {
             fs::create_dir_all(root.join(class.to_string())).unwrap();

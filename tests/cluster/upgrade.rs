@@ -15,7 +15,7 @@ use dlc_types::model::ModelKey;
 use dlc_types::{Digest, ModelName};
 use image::{Rgb, RgbImage};
 use serde_json::{Value, json};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::{Cluster, TIMEOUT, keyring, root, wait_until};
 
 /// Tables and jobs store the absolute paths of their datasets, so all archives belong here.
@@ -126,7 +126,7 @@ fn leave_unfinished_job(mut cluster: Cluster) {
 /// entries.
 fn populate(workspace: &Workspace) {
     let dir = workspace.path();
-    fs::write(dir.join("net.onnx"), columns(3, CLASSES.into())).unwrap();
+    save_model(dir.join("net.onnx"), columns(3, CLASSES.into()));
     write_images(&dir.join("stripes"));
     write_images(&dir.join("share/stripes"));
     let cluster = workspace.start();

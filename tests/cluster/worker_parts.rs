@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use test_support::embeddings::{self, LENGTH, destination_of_first_node, writer_thread};
 use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
+use test_support::onnx::save_model;
 use test_support::{Cluster, Process, TIMEOUT, wait_until};
 
 use crate::parts::{counts, files, infer};
@@ -23,7 +24,7 @@ struct Dataset {
 
 impl Dataset {
     fn write(dir: &Path, count: usize) -> Dataset {
-        fs::write(dir.join("net.onnx"), embeddings::model()).unwrap();
+        save_model(dir.join("net.onnx"), embeddings::model());
         let images = embeddings::write_images(&dir.join("photos"), count);
         Dataset { path: dir.join("photos").to_str().unwrap().into(), images }
     }

@@ -155,8 +155,10 @@ class Dataset:
         # A row does not record its list.
         return any(self.is_list or file.startswith(path) for path in self.unread_paths())
 
-    def is_below_empty_directory(self, file):
-        return not self.extension and file.partition("/")[0] in self.intact
+    def is_below_empty_place(self, file):
+        """Returns whether `file` may have been in a directory, a list or a shard without images."""
+        groups = [group for group in GROUPS if self._exists(group) and not self._group(group)]
+        return any(self.is_list or file.startswith(group) for group in groups)
 
     def has_broken_link(self):
         """Returns whether the listing meets a broken link. It does not examine a list's entries."""

@@ -160,6 +160,8 @@ def test_a_search_has_the_order_of_numpy(seed):
         "embedding": [[None] * 16 if flag else list(row) for flag, row in zip(is_error, vectors)],
     }
     table = pa.table(columns, schema=query.select(list(columns)).schema)
+    # More rows than the metadata says would look like a concatenation.
+    table = table.replace_schema_metadata({**table.schema.metadata, b"rows": str(count)})
     Path("parts").mkdir()
     ends = [0, *sorted(generator.integers(count, size=seed * 2)), count]
     for number, (start, end) in enumerate(zip(ends, ends[1:])):

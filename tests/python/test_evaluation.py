@@ -97,11 +97,14 @@ def test_boxes_give_the_figures_of_pycocotools():
     categories = [{"id": 1, "name": "apple"}, {"id": 2, "name": "plum"}]
     coco = {"images": images, "annotations": boxes, "categories": categories}
     Path("coco.json").write_text(json.dumps(coco))
-    for table, threshold in [("rows.jsonl", None), ("rows.parquet", 0), ("parts/", 0)]:
+    # JSON Lines records no threshold, and this model has no box of a low confidence.
+    infer("yolo/model.onnx", "val", "--threshold=0", "--out", "rows.jsonl")
+    assert dlc.evaluate("rows.jsonl", annotations="coco.json")["map"] is None
+    for table in ["rows.parquet", "parts/"]:
         infer("yolo/model.onnx", "val", "--threshold=0", "--out", table)
         evaluation = dlc.evaluate(table, annotations="coco.json")
         assert 0 < evaluation["map"] < 1 and evaluation["errors"] > 0
-        assert threshold is None or evaluation["threshold"] == threshold
+        assert evaluation["threshold"] == 0
         check_with_reference(
             "detection.py", "job", "coco.json", "rows.jsonl", evaluation=evaluation
         )

@@ -158,9 +158,11 @@ def test_an_error_names_the_model_that_has_refused_the_image():
     write_hard_images()
     center = write_sensitive_model("center", "embedding", 8, "resize = 32")
     whole = write_sensitive_model("whole", "raw", 8, "resize = [8, 8]")
+    # Damage outside the crop of one model is an error for both.
     for first, extra in [(center, whole), (whole, center)]:
         table = dlc.infer(first, "./photos", also={"other": extra})
-        assert check_like_separate_jobs(table, first, {"other": extra}) == ["cut.jpg"]
+        assert check_like_separate_jobs(table, first, {"other": extra}) == []
+        assert by_file(table)["cut.jpg"]["error"]
 
     # Only a red image makes this model overflow.
     write_model("picky.onnx", "logits", [[1.55e38, 0, 0], [0, 1, 0], [0, 0, 1]])

@@ -21,7 +21,7 @@ import psutil
 import pytest
 from conftest import children_with, command, in_mount_namespace, start_server, wait_until
 from PIL import Image
-from tiny_models import write_constant_model
+from tiny_models import write_constant_model, write_imagenet_settings
 
 import dlc
 
@@ -80,6 +80,7 @@ def write_model(operators, turns=1):
         model.graph.initializer.append(onnx.numpy_helper.from_array(np.array(values), name))
     Path("models").mkdir(exist_ok=True)
     onnx.save(model, "models/model.onnx")
+    write_imagenet_settings("models")
     return "models/model.onnx"
 
 
@@ -147,6 +148,7 @@ def test_raw_integers_stay_exact():
     graph.graph.node[-1].CopyFrom(onnx.parser.parse_node("score = Mul(score_values, mean)"))
     graph.graph.node.insert(0, onnx.parser.parse_node("mean = ReduceMean<keepdims = 0>(images)"))
     onnx.save(graph, model)
+    write_imagenet_settings("ids")
     arithmetic, notices, rows = infer(model, *HALF, "--task", "raw")
     assert arithmetic == "float32" and "integers, which must be exact" in notices
     assert {np.ravel(row["id"])[0] for row in rows} == {5_000_000_000}
@@ -278,7 +280,7 @@ def test_the_precision_belongs_to_the_table_whatever_the_arithmetic_is():
     infer(model, *HALF, out="half/")
     assert "computed with --precision half" in infer(model, out="half/", status=1)[1]
     infer(model, "--precision", "full", out="full/")
-    assert "precision" not in Path("full/_manifest.json").read_text().replace(os.getcwd(), "")
+    assert '"precision"' not in Path("full/_manifest.json").read_text()
     assert "computed with --precision full" in infer(model, *HALF, out="full/", status=1)[1]
     infer(model, *HALF, "--allow-change", "model", out="full/")
 

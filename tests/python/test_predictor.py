@@ -53,12 +53,12 @@ def subprocesses(parent=None):
         ("colors.onnx", {"task": "multi-label", "threshold": 0.6}),
         ("colors.onnx", {"task": "raw"}),
         ("models/embedder.onnx", {"normalize": True, "full_decode": True}),
-        ("models/detector.onnx", {"threshold": 0.85}),
+        ("boxes/detector.onnx", {"threshold": 0.85}),
     ],
 )
 def test_the_rows_are_those_of_infer(model, options):
     write_embedder("models/embedder.onnx")
-    write_detector("models/detector.onnx")
+    write_detector("boxes/detector.onnx")
     images = [b"sliced off", None, b"no image", *(Path(path).read_bytes() for path in PATHS)]
     inputs = pa.table({"Error": range(len(images)), "bytes": images}).slice(1)
     pq.write_table(inputs, "inputs.parquet")

@@ -130,7 +130,7 @@ def forbids_pruning(dataset, expected):
     """Returns whether the dataset looks as if a part of it were merely out of reach."""
     if dataset.unread_paths() or dataset.has_broken_link() or dataset.has_only_nulls():
         return True
-    is_emptied = any(dataset.is_below_empty_directory(row.file) for row in expected.vanished)
+    is_emptied = any(dataset.is_below_empty_place(row.file) for row in expected.vanished)
     return is_emptied or not dataset.inputs()
 
 

@@ -70,8 +70,9 @@ def test_a_report_names_its_limit():
     assert "only the first 2 inputs" in page and "had no image" not in page
 
 
-def test_a_notice_says_if_stored_files_hide_local_files(node):
+def test_stored_files_do_not_hide_other_local_files(node):
     subprocess.run(["dlc", "--node", node, "upload_data", "photos"], check=True)
+    Path("photos/00.png").unlink()
     assert "write ./photos" in infer("photos", "--node", node).stderr
     assert "write ./" not in infer("./photos", "--node", node).stderr
 

@@ -250,7 +250,8 @@ def test_a_model_may_be_renamed_but_changes_only_with_permission():
     run("images")
     write_number_model("elsewhere/renamed.onnx")
     assert run("images", model="elsewhere/renamed.onnx")["computed"] == 0
-    assert "full-decode" in run("images", "--full-decode", status=1)
+    assert run("images", "--full-decode")["computed"] == 0
+    assert "normalize" in run("images", "--normalize", status=1)
     write_number_model(length=5)
     assert "3 values" in run("images", "--allow-change", "model", status=1)
     write_number_model(factor=10)

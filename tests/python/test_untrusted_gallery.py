@@ -18,7 +18,7 @@ POSTSCRIPT = b"%!PS-Adobe-3.0 EPSF-3.0\n%%BoundingBox: 0 0 16 16\n%%EndComments\
 PHOTO = "photos/00.png"
 
 
-def show(file, images=None, **columns):
+def show(file, images=".", **columns):
     return dlc.show(pa.Table.from_pylist([{"file": file, "error": None, **columns}]), images).html
 
 
@@ -79,10 +79,10 @@ def test_a_row_cannot_lead_out_of_the_inputs():
     pq.write_table(pa.table({"image": [{"bytes": None, "path": str(private)}]}), "photos/a.parquet")
     Path("photos/b.tar").write_bytes(archive())
     names = [str(private), private.as_uri(), "../private.png", "../private.tar/a.png"]
-    for images in ["photos", "photos/*.png", ["photos/01.png"]]:
+    for images in [None, "photos", "photos/*.png", ["photos/01.png"]]:
         for name in [*names, "a.parquet#0", "b.tar/../../private.png"]:
             assert "<img" not in show(name, images)
-    for images in [None, "photos/a.parquet", [private]]:
+    for images in ["photos/a.parquet", [private]]:
         assert "<img" in show(str(private), images)
 
 

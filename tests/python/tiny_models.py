@@ -9,7 +9,7 @@ from onnx import helper, numpy_helper
 
 def write_model(path, output, weights, shape=None, metadata=None, side=8):
     """Writes a model that multiplies an image's mean color by `weights`, [3, values], and reshapes
-    the result."""
+    the result. Without `metadata`, its directory gets ImageNet's settings unless it has some."""
     shape = shape or [len(weights[0])]
     nodes = [
         helper.make_node("GlobalAveragePool", ["image"], ["pooled"]),
@@ -28,6 +28,14 @@ def write_model(path, output, weights, shape=None, metadata=None, side=8):
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
     helper.set_model_props(model, metadata or {})
     onnx.save(model, path)
+    if not metadata:
+        write_imagenet_settings(Path(path).parent)
+
+
+def write_imagenet_settings(directory):
+    settings = Path(directory, "preprocessor_config.json")
+    if not settings.exists():
+        settings.write_text('{"crop_pct": 0.875, "do_normalize": true}')
 
 
 def write_detector(path):

@@ -151,6 +151,18 @@ pub fn columns(channels: i64, size: i64) -> Vec<u8> {
     ))
 }
 
+/// The usual crop and normalization for ImageNet, at whatever size a graph asks for.
+pub const IMAGENET_SETTINGS: &str = r#"{"crop_pct": 0.875, "do_normalize": true}"#;
+
+/// Writes an ONNX file, and [`IMAGENET_SETTINGS`] beside it unless its directory has settings.
+pub fn save_model(path: impl AsRef<std::path::Path>, model: impl AsRef<[u8]>) {
+    std::fs::write(&path, model).expect("write the model");
+    let settings = path.as_ref().with_file_name("preprocessor_config.json");
+    if !settings.exists() {
+        std::fs::write(settings, IMAGENET_SETTINGS).expect("write the settings");
+    }
+}
+
 /// Adds entries to the `metadata_props` of an ONNX file.
 pub fn with_metadata(file: Vec<u8>, entries: &[(&str, &str)]) -> Vec<u8> {
     let entry = |(key, value): &(&str, &str)| {

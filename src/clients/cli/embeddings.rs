@@ -187,6 +187,9 @@ impl EmbeddingTable {
                 visit(result)
             },
         )?;
+        if self.job.rows.is_some_and(|expected| total > expected) && !self.job.is_unfinished {
+            return Err(TableError::Unusable(self.name.clone(), Obstacle::Concatenated).into());
+        }
         if let Some(expected) = self.job.rows.filter(|expected| *expected != total) {
             notice(&format!(
                 "warning: {} has {}, but its last run left {}: a part was rewritten",

@@ -305,7 +305,8 @@ mod tests {
     #[test]
     fn copies_that_cannot_be_held_out_together_get_a_warning() {
         let in_test_split = validate_copies(20, &["train", "test"]);
-        assert!(in_test_split.warning().unwrap().contains("copies of 40 evaluated images"));
+        assert!(in_test_split.warning().unwrap().contains("Not counted: 40 test images"));
+        assert!(in_test_split.evaluation.accuracy() < 0.7);
         let one_image_per_class = validate_copies(1, &["train"; 5]);
         assert_eq!(one_image_per_class.leaked, 10);
         assert_eq!(one_image_per_class.evaluation.accuracy(), 1.0);

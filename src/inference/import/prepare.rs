@@ -349,7 +349,8 @@ pub enum PrepareError {
         "nothing says how its images are resized and normalized, and a wrong guess would give wrong \
          rows. Correct these likely settings to match its training, and save them as \
          preprocessor_config.json beside the ONNX file:\n{0}\nA pixel from 0 to 1 becomes (pixel - \
-         image_mean) / image_std. In Python, `dlc.Model.from_onnx` measures your own function instead"
+         image_mean) / image_std. For a file on Hugging Face, first fetch it with `hf download`. \
+         In Python, `dlc.Model.from_onnx` measures your own function instead"
     )]
     UnknownPreprocessing(Value),
     /// Two lists of labels contradict each other.

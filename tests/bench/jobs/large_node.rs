@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use test_support::measurements::{env_number, median, record};
-use test_support::onnx::columns;
+use test_support::onnx::{columns, save_model};
 use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process, root};
 
@@ -61,7 +61,7 @@ fn run_job(cluster: &Cluster, images: usize) -> f64 {
 
 pub fn measure(dir: &Path) {
     let slowdown = env_number("SLOWDOWN", 8.0);
-    fs::write(dir.join("net.onnx"), columns(3, 4)).expect("write the model");
+    save_model(dir.join("net.onnx"), columns(3, 4));
     let cluster = start_node(dir, slowdown);
     run_job(&cluster, 1_000);
     let busy_share = |_| {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use test_support::embeddings::{self, destination_of_first_node, tar_of, writer_thread};
 use test_support::measurements::{env_number, record};
+use test_support::onnx::save_model;
 use test_support::{Cluster, dlc_command};
 
 const SHARD_ROWS: usize = 10_000;
@@ -34,7 +35,7 @@ pub fn measure(dir: &Path) {
     }
     let path = share.to_string_lossy();
     let mut cluster = Cluster::without_models(&dir.join("cluster"));
-    fs::write(cluster.dir.join("wide.onnx"), embeddings::model()).expect("write the model");
+    save_model(cluster.dir.join("wide.onnx"), embeddings::model());
     cluster.start_with("n1", &["--join"]).expect("it starts");
     cluster.start_with("holder", &["--join", "--worker", "--writable", &path]).expect("it starts");
     for name in ["w1", "w2"] {

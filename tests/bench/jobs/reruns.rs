@@ -12,6 +12,7 @@ use std::time::Instant;
 use serde_json::Value;
 use test_support::embeddings::tar_of;
 use test_support::measurements::{env_number, memory_kib, record};
+use test_support::onnx::save_model;
 use test_support::{Cluster, Process, dlc_command};
 
 use crate::linked_images::{IMAGES, link_images, write_images, write_model};
@@ -84,7 +85,7 @@ pub fn measure_many_rows(dir: &Path) {
     // One node is the coordinator, the worker and the writer, so no process of a cluster needs
     // more.
     let mut cluster = Cluster::without_models(&dir.join("many-rows"));
-    fs::write(cluster.dir.join("tiny.onnx"), test_support::onnx::columns(3, 4)).expect("write it");
+    save_model(cluster.dir.join("tiny.onnx"), test_support::onnx::columns(3, 4));
     let path = share.to_string_lossy();
     cluster
         .start_with("n1", &["--join", "--share", &path, "--writable", &path])

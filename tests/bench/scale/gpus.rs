@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use test_support::embeddings::{self, destination_of_first_node, writer_thread};
 use test_support::measurements::{env_number, record};
+use test_support::onnx::save_model;
 use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process, dlc_command};
 
@@ -50,7 +51,7 @@ impl GpuCluster {
         let images = embeddings::write_images(&share.join("images"), SHARD_ROWS);
         fs::write(share.join("shard"), embeddings::tar_of(images.iter())).expect("write the shard");
         let mut cluster = Cluster::without_models(&dir.join("cluster"));
-        fs::write(cluster.dir.join("wide.onnx"), embeddings::model()).expect("write the model");
+        save_model(cluster.dir.join("wide.onnx"), embeddings::model());
         let path = share.to_string_lossy().into_owned();
         cluster.start_with(COORDINATOR, &["--join", "--writable", &path]).expect("it starts");
         for number in 1..=workers {

@@ -121,7 +121,7 @@ fn parts_without_a_manifest_and_a_lease_are_not_continued_with_other_options() {
     let storage = table_of(job(1, "ab"));
     storage.files.write().retain(|file, _| matches!(file, DestinationFile::Part(_)));
     let mut other = job(2, "abc");
-    other.orders.spec.output.is_full_decode = true;
+    other.orders.spec.output.threshold = Some(0.5);
     assert_stops(Run::new(other), &storage, "which no manifest describes");
 }
 

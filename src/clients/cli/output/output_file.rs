@@ -96,7 +96,10 @@ fn digest(path: &Path) -> Option<String> {
 
 /// Why an existing file is not replaced.
 #[derive(Debug, thiserror::Error)]
-enum OutputFileError {
+pub(crate) enum OutputFileError {
+    /// A report would replace a table.
+    #[error("{0} is a table, which the report would replace: name a file that ends in .html")]
+    ReportOverTable(PathBuf),
     /// The output would replace a file that dlc cannot prove to have written.
     #[error(
         "{0} exists, and is not an earlier output that dlc has recorded here: name another file, or remove it"

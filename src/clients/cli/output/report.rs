@@ -8,22 +8,27 @@ use dlc_messages::results::ResultSummary;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::progress;
 use dlc_os::terminal::notice;
+use dlc_rows::TableFormat;
 use dlc_types::JobId;
 use dlc_types::row::{Row, RowImage};
 
 use crate::CommandError;
-use crate::output::output_file;
+use crate::output::output_file::{self, OutputFileError};
 
 /// A path to which a report can be written.
 pub(crate) struct ReportFile(AtomicFile);
 
 impl ReportFile {
-    /// Checks `path`, before any long work. Only an earlier output may be replaced.
+    /// Checks `path`, before any long work. Only an earlier report may be replaced.
     ///
     /// # Errors
-    /// The path is not writable, or names an existing file that is not an unedited output.
+    /// The path is not writable, or names an existing file that is not an unedited report.
     pub(crate) fn open(path: &str) -> Result<ReportFile, CommandError> {
-        Ok(ReportFile(output_file::prepare(path, |_| false)?))
+        let target = output_file::prepare(path, |_| false)?;
+        if target.replaces_content() && TableFormat::of_path(path.as_ref()).is_ok() {
+            return Err(OutputFileError::ReportOverTable(path.into()).into());
+        }
+        Ok(ReportFile(target))
     }
 
     /// Writes the report of an ended job.

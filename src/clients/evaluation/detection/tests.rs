@@ -215,11 +215,15 @@ fn warn_of(truths: Vec<Value>, corners: [u16; 4]) -> String {
         evaluate(&file, vec![("a.jpg".into(), Some(vec![found("car", 0.9, corners)]))]);
     let mut summary = crate::tests::summary(1);
     summary.classes = crate::Classes::Recorded(vec!["car".into()]);
-    findings::warnings(&summary, &parse(&file).unwrap(), &comparison).join("\n")
+    let mut lines = findings::warnings(&summary, &parse(&file).unwrap(), &comparison);
+    if comparison.metrics.map.is_none() {
+        lines.push(findings::headline(&comparison));
+    }
+    lines.join("\n")
 }
 
 #[test]
-fn boxes_that_the_metric_misjudges_get_a_warning() {
+fn boxes_that_the_metric_misjudges_are_named() {
     let corners = [10, 10, 60, 40];
     let plain = json!({ "bbox": [10, 10, 50, 30] });
     let with = |key: &str, value| {

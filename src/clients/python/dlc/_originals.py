@@ -93,8 +93,10 @@ def _open_lists(root: Path, dataset: str) -> ImageFinder:
 
     def has_entry(path: str, name: str) -> bool:
         if path.lower().endswith((".parquet", ".parq", ".pq")):
-            texts = [field.name for field in pq.read_schema(path) if is_text(field.type)]
-            return name in _entries(pq.read_table(path, columns=texts), None)
+            # A path may be the field of a struct, beside the bytes of an image.
+            with pq.ParquetFile(path) as file:
+                texts = [leaf.path for leaf in file.schema if leaf.logical_type.type == "STRING"]
+                return name in _entries(file.read(texts).flatten(), None)
         with pa.input_stream(path) as stream:
             content = stream.read()
         return name.encode() in content or json.dumps(name).encode() in content

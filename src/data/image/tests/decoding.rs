@@ -304,10 +304,16 @@ fn other_files_are_not_taken_for_pnm_or_tga() {
 /// The first page of each fixture is red above blue, in six tiles or three strips.
 #[test]
 #[ignore = "needs downloads"]
-fn a_jpeg_compressed_tiff_gives_its_first_page() {
+fn a_jpeg_compressed_tiff_gives_its_only_page() {
+    let mut rgb = include_bytes!("../../../../data/fixtures/jpeg_rgb.tif").to_vec();
+    assert_eq!(decode(&rgb).err(), Some(ImageError::SeveralPages));
+    // The first directory begins with the number of its entries, and ends with a link to the next.
+    let directory = usize::from(rgb[4]);
+    let link = directory + 2 + 12 * usize::from(rgb[directory]);
+    rgb[link..link + 4].fill(0);
     let files: [&[u8]; 3] = [
         include_bytes!("../../../../data/fixtures/jpeg_tiled.tif"),
-        include_bytes!("../../../../data/fixtures/jpeg_rgb.tif"),
+        &rgb,
         include_bytes!("../../../../data/fixtures/jpeg_ycbcr.tif"),
     ];
     for file in files {

@@ -146,6 +146,9 @@ fn dct_scaling_respects_the_reducing_gap() {
     let image = DynamicImage::from(gradient(1200, 800));
     let file = jpeg(&image);
     let input = cropped(3, 90, 90, 100);
+    let by_default = decode_for(&file, &[&input], PIXELS_MAX).expect("whole");
+    assert_eq!(by_default.image.width(), 1200);
+    let input = InputSpec { prefers_reduced_scale: true, ..input };
     let small = decode_for(&file, &[&input], PIXELS_MAX).expect("small");
     assert_eq!((small.image.width(), small.image.height()), (300, 200));
     let tensor = preprocess_image(&file, &input).expect("accepted");
@@ -153,7 +156,7 @@ fn dct_scaling_respects_the_reducing_gap() {
     assert!(max_difference(&tensor, &whole) < 2.01);
     // The crop is based on the original size: 333 is not divisible by 4.
     let file = jpeg(&gradient(500, 333).into());
-    let input = cropped(3, 28, 28, 28);
+    let input = InputSpec { prefers_reduced_scale: true, ..cropped(3, 28, 28, 28) };
     let tensor = preprocess_image(&file, &input).expect("accepted");
     let whole = preprocess_image(&png(decode(&file).expect("accepted")), &input).expect("accepted");
     assert!(max_difference(&tensor, &whole) < 3.01);
@@ -317,7 +320,7 @@ fn a_view_survives_the_messages_of_the_sandbox() {
         png(color.to_rgb16()),
         png(DynamicImage::from(translucent.clone()).to_luma_alpha8()),
         png(translucent),
-        png(image::ImageBuffer::from_pixel(4, 4, Luma([4_095u16]))),
+        png(image::ImageBuffer::from_pixel(4, 4, Luma([40_950u16]))),
     ];
     for (index, file) in files.iter().enumerate() {
         let fitted = [Fit::Letterbox, Fit::Variable].map(|fit| fitted(fit, 16, 20));

@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use test_support::embeddings::{self, destination_of_first_node};
 use test_support::measurements::memory_kib;
 use test_support::minio::{self, BUCKET, Minio, SECRET_KEY};
+use test_support::onnx::save_model;
 use test_support::{Cluster, Process, dlc_command};
 
 use super::dataset::Dataset;
@@ -96,7 +97,7 @@ impl Rig {
 
     fn start_cluster(&self, dir: &Path) -> Cluster {
         let mut cluster = Cluster::without_models(dir);
-        fs::write(dir.join("wide.onnx"), embeddings::model()).expect("write the model");
+        save_model(dir.join("wide.onnx"), embeddings::model());
         let bucket = format!("s3://{BUCKET}");
         let share = self.share().display().to_string();
         for (name, options) in [

@@ -1,5 +1,7 @@
 """Under default settings, dlc gives the right result or refuses, and loses no file."""
 
+# The shared helpers have no annotations, and the type checker has neither pytest nor the wheel.
+# mypy: allow-untyped-calls, allow-untyped-decorators, disable-error-code="import-not-found"
 from __future__ import annotations
 
 import base64

@@ -2,7 +2,8 @@
  *
  * A runner finds it under all their names. Models run on the real ONNX Runtime at REAL_LIBRARY, on the
  * CPU, and each run then sleeps until IMAGE_SECONDS per image have passed. `simulated_gpu.rs`
- * defines these constants, and the others that its struct describes. */
+ * defines these constants, and the others that its struct describes. The memory of the GPU is
+ * ordinary memory. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <stdint.h>
@@ -68,8 +69,22 @@ int cuMemGetInfo_v2(size_t *free, size_t *total) {
     return 0;
 }
 
+int cuMemAlloc_v2(void **memory, size_t bytes) {
+    *memory = malloc(bytes);
+    return 0;
+}
+
+int cuMemHostAlloc(void **memory, size_t bytes) { return cuMemAlloc_v2(memory, bytes); }
+
+int cuMemcpyHtoDAsync_v2(void *target, void *source, size_t bytes) {
+    memcpy(target, source, bytes);
+    return 0;
+}
+
 int cuDevicePrimaryCtxRetain(void **context) { return *context = NULL, 0; }
+int cuStreamCreate(void **stream) { return *stream = NULL, 0; }
 int cuCtxSetCurrent(void) { return 0; }
+int cuStreamSynchronize(void) { return 0; }
 
 /* Positions in `OrtApi`, a table of functions that is only ever appended to. */
 enum {
@@ -80,6 +95,8 @@ enum {
     GET_DIMENSIONS = 62,
     GET_ELEMENT_COUNT = 64,
     GET_SHAPE = 65,
+    CREATE_MEMORY_INFO = 68,
+    CREATE_CPU_MEMORY_INFO = 69,
     RELEASE_SHAPE = 99,
     APPEND_CUDA = 204,
     CREATE_CUDA_OPTIONS = 205,
@@ -150,6 +167,11 @@ static void *update_options(void *options, char **keys, char **values, size_t co
     return NULL;
 }
 
+static void *create_memory_info(char *name, int allocator, int device, int type, void **info) {
+    (void)name, (void)device;
+    return real_api[CREATE_CPU_MEMORY_INFO](allocator, type, info);
+}
+
 static void *get_provider_name(void *part, const char **name) {
     (void)part;
     *name = "CUDAExecutionProvider";
@@ -161,6 +183,7 @@ static void *get_api(uint32_t version) {
     if (!(real_api = real_base[0](version))) return NULL;
     memcpy(api, real_api, sizeof api);
     api[RUN] = (Function)run;
+    api[CREATE_MEMORY_INFO] = (Function)create_memory_info;
     api[UPDATE_CUDA_OPTIONS] = (Function)update_options;
     api[APPEND_CUDA] = api[RELEASE_CUDA_OPTIONS] = (Function)succeed;
     api[CREATE_CUDA_OPTIONS] = (Function)create_options;

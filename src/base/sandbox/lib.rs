@@ -44,6 +44,7 @@ pub use self::limits::{TimeLimit, limit_memory, limit_resident_memory, process_c
 pub use self::on_demand::OnDemandSandbox;
 pub use self::process::{OWN_PROGRAM, Sandbox};
 pub use self::server::{Request, Server, exit_after};
+pub use self::shared_memory::SLOTS;
 
 /// The first argument of a sandbox process. The next argument names the code to run, such as
 /// `decode`.

@@ -12,7 +12,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd
 
 /// Number of slots in the shared memory, each of which holds the data of one request. Consecutive
 /// requests use the slots in turn.
-pub(super) const SLOTS: usize = 2;
+pub const SLOTS: usize = 2;
 
 /// A mapping of the anonymous file that a parent shares with its sandbox process. Pages use memory
 /// only once they are written.

@@ -7,6 +7,7 @@
 //! | WebGPU | a Vulkan driver, and `webgpu/` of the GPU libraries | the one that Vulkan prefers |
 
 pub(crate) mod cuda;
+pub(crate) mod upload;
 pub(crate) mod webgpu;
 
 use std::fmt;

@@ -80,7 +80,7 @@ impl fmt::Display for Execution {
 pub struct Timing {
     /// How many times as fast as the next plainer execution on the same processor it is.
     pub speedup: f64,
-    /// The rate of one GPU, with the upload of its pixels, or the rate of one core.
+    /// The rate of one GPU on pixels that are in its memory, or the rate of one core.
     pub images_per_second: f64,
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use cudarc::driver::result::{self as driver, DriverError, ctx, device, primary_ctx};
-use cudarc::driver::sys::{self, CUdevice_attribute as Attribute, CUresult};
+use cudarc::driver::sys::{self, CUcontext, CUdevice_attribute as Attribute, CUresult};
 use dlc_model::backend::{BackendError, GpuError, GraphForm};
 use dlc_sandbox::{OWN_PROGRAM, SANDBOX_FLAG};
 use ort::ep::cuda::ConvAlgorithmSearch;
@@ -84,25 +84,30 @@ fn describe(index: i32) -> Result<GpuProperties, DriverError> {
     })
 }
 
-/// Makes the calling thread use the GPU with this `index`. Its context lives until the process ends.
-fn make_current(index: u8) -> Result<(), DriverError> {
-    let gpu = device::get(index.into())?;
+/// Makes the calling thread use the GPU with this `index`, and returns that GPU's primary context.
+/// The context lives until the process ends.
+pub(super) fn make_current(index: u8) -> Result<CUcontext, BackendError> {
+    let gpu = device::get(index.into()).map_err(error)?;
     // SAFETY: the driver has returned this device, and then this context.
-    unsafe { ctx::set_current(primary_ctx::retain(gpu)?) }
+    unsafe {
+        let context = primary_ctx::retain(gpu).map_err(error)?;
+        ctx::set_current(context).map_err(error)?;
+        Ok(context)
+    }
 }
 
 /// Returns the least free memory of the GPUs with these `indices`.
 pub(crate) fn free_bytes(indices: &[u8]) -> Result<u64, BackendError> {
     let mut least = u64::MAX;
     for index in indices {
-        make_current(*index).map_err(error)?;
+        make_current(*index)?;
         let (free, _) = driver::mem_get_info().map_err(error)?;
         least = least.min(free as u64);
     }
     Ok(least)
 }
 
-fn error(DriverError(code): DriverError) -> BackendError {
+pub(super) fn error(DriverError(code): DriverError) -> BackendError {
     match code {
         CUresult::CUDA_ERROR_OUT_OF_MEMORY => BackendError::BatchOutOfMemory,
         _ => GpuError::CudaDriver(code as i32).into(),

@@ -23,6 +23,7 @@ use super::session::{Arena, Delegate, SessionOptions, count_operators, evaluate,
 use super::signature::{Signature, discover_batching, keeps_images_apart};
 use super::{first_session_bytes, release_freed_memory, warm_up_time, while_releasing};
 use crate::findings::Batching;
+use crate::gpu::upload::Uploader;
 use crate::gpu::{Gpu, Provider};
 use crate::runner::{Images, Model, Operators, OutputBatch, Readiness, RunnerOptions};
 use crate::test_image::test_image;
@@ -40,6 +41,8 @@ pub(crate) struct GpuModel {
     /// The one thread that runs the session. GPU providers do not support concurrent runs, and
     /// ONNX Runtime keeps cuDNN's plans for each thread.
     engine: ThreadPool,
+    /// `None` if ONNX Runtime uploads the inputs itself.
+    uploader: Option<Uploader>,
     operators: Operators,
     /// Whether batches are padded, so that their shape seldom changes.
     pads_batches: bool,
@@ -70,11 +73,15 @@ impl GpuModel {
         let signature = Signature::new(&session, input, normalization, Batching::default())?;
         let batch_size = signature.fixed_batch.or(execution.batch_size).unwrap_or(1);
         signature.check_size(input, batch_size)?;
+        let is_cuda = gpu.provider == Provider::Cuda;
+        let uploader = (is_cuda && signature.takes_levels)
+            .then(|| Uploader::new(gpu.index, batch_size * input.len()));
         let engine = ThreadPoolBuilder::new().num_threads(1).thread_name(|_| "engine".into());
         let mut model = GpuModel {
             operators: count_operators(&session, GpuError::NoOperators.into())?,
             engine: engine.build().map_err(|error| SandboxError::Limit(error.to_string()))?,
-            pads_batches: gpu.provider == Provider::Cuda && !input.has_variable_size(),
+            uploader: uploader.transpose()?,
+            pads_batches: is_cuda && !input.has_variable_size(),
             shape: BatchShape::new(batch_size).into(),
             signature,
             session,
@@ -129,9 +136,18 @@ impl GpuModel {
         size: usize,
         names: &[&str],
     ) -> Result<(Vec<Tensor>, Duration), BackendError> {
-        let pixels = self.signature.pixels(images, size)?;
+        let uploaded;
+        let on_host;
+        let pixels = if let Some(uploader) = &self.uploader {
+            let fill = |levels: &mut [u8]| self.signature.write_levels(images, levels);
+            uploaded = uploader.upload(self.signature.shape(images, size), fill)?;
+            &*uploaded.tensor
+        } else {
+            on_host = self.signature.pixels(images, size)?;
+            &on_host
+        };
         let mask = self.signature.mask(images, size)?;
-        let inputs = Vec::from_iter([pixels].into_iter().chain(mask));
+        let inputs = Vec::from_iter([pixels].into_iter().chain(&mask));
         // The engine begins a waiting batch as soon as the previous batch has ended.
         self.engine.install(|| {
             let _limit = TimeLimit::of_wall_clock(self.time_limit)?;
@@ -218,7 +234,7 @@ impl Model for GpuModel {
         Ok(batches)
     }
 
-    /// Counts only the time of the engine, because the conversion of the pixels overlaps with that.
+    /// Counts only the time in which the GPU computes, because the uploads overlap with that.
     fn time(&self, images: Images, outputs: &[&str]) -> Result<Duration, BackendError> {
         let can_split = self.signature.can_split(outputs)?;
         let mut total = Duration::ZERO;

@@ -3,6 +3,7 @@
 //! A *detached* graph is a copy of an ONNX file without its large weights, to which it refers by
 //! their offsets in the original file.
 
+use std::borrow::Borrow;
 use std::ffi::{CStr, CString};
 use std::fmt::Debug;
 use std::ptr::{NonNull, null, null_mut};
@@ -250,7 +251,7 @@ pub(crate) enum Arena {
 /// the CPU, several threads may do so at once.
 pub(crate) fn evaluate(
     session: &Session,
-    inputs: &[DynValue],
+    inputs: &[impl Borrow<DynValue>],
     names: &[&str],
     arena: Arena,
 ) -> Result<Vec<Tensor>, BackendError> {
@@ -262,7 +263,7 @@ pub(crate) fn evaluate(
 /// exclusive access, which some execution providers need, but not the CPU provider.
 fn run(
     session: &Session,
-    inputs: &[DynValue],
+    inputs: &[impl Borrow<DynValue>],
     names: &[&str],
     arena: Arena,
 ) -> ort::Result<Vec<DynValue>> {
@@ -273,7 +274,7 @@ fn run(
     let input_names = session.inputs().iter().map(|outlet| CString::new(outlet.name()));
     let input_names = input_names.collect::<Result<Vec<_>, _>>()?;
     let input_name_pointers = Vec::from_iter(input_names.iter().map(|name| name.as_ptr()));
-    let input_pointers = Vec::from_iter(inputs.iter().map(|input| input.ptr()));
+    let input_pointers = Vec::from_iter(inputs.iter().map(|input| input.borrow().ptr()));
     let names = names.iter().map(|name| CString::new(*name)).collect::<Result<Vec<_>, _>>()?;
     let name_pointers = Vec::from_iter(names.iter().map(|name| name.as_ptr()));
     let mut outputs = vec![null_mut(); names.len()];

@@ -30,7 +30,7 @@ pub(super) struct Signature {
     channels: usize,
     normalization: Normalization,
     /// Whether the graph takes 8-bit pixel values and normalizes them itself.
-    takes_levels: bool,
+    pub(super) takes_levels: bool,
     /// Whether the graph has a second input, a mask that is 1 for the image and 0 for its padding.
     takes_mask: bool,
     /// The only batch size that the graph accepts, if there is one.
@@ -158,7 +158,7 @@ impl Signature {
     }
 
     /// Returns the shape of the first input, for a batch of this `size`.
-    fn shape(&self, images: &[InputImage], size: usize) -> [usize; 4] {
+    pub(super) fn shape(&self, images: &[InputImage], size: usize) -> [usize; 4] {
         [size, self.channels, images[0].layout.height as usize, images[0].layout.width as usize]
     }
 
@@ -179,7 +179,7 @@ impl Signature {
     }
 
     /// Fills `levels` with the 8-bit planes of `images`, and repeats them if there is room left.
-    fn write_levels(&self, images: &[InputImage], levels: &mut [u8]) {
+    pub(super) fn write_levels(&self, images: &[InputImage], levels: &mut [u8]) {
         let image_bytes = self.channels * images[0].layout.area();
         let (originals, copies) = levels.split_at_mut(images.len() * image_bytes);
         originals.par_chunks_mut(image_bytes).zip(images).for_each(|(planes, image)| {

@@ -127,7 +127,8 @@ pub fn serve_model<M: Model>(
             Ok(dlc_types::encode(&(model.readiness(), model.measurements())))
         }
     };
-    // While a GPU computes one request, the images of the next request are converted.
+    // While a GPU computes one request, the images of the next request are converted and
+    // uploaded.
     if options.gpu.is_some() { server.serve_overlapping(work) } else { server.serve(work) }
 }
 

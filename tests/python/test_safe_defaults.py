@@ -111,7 +111,8 @@ def test_the_rows_of_moved_images_give_no_figure_until_they_are_pruned() -> None
     os.rename("pets/blue/00.png", "pets/red/00.png")
     assert run_json(labels)["accuracy"] is None
     run(vectors)
-    assert run_json("infer kinds vectors/ --out kinds.csv")["accuracy"] is None
+    assert run_json("infer kinds vectors/ --out kinds.parquet")["accuracy"] is None
+    assert "--prune" in run("evaluate kinds.parquet", 1)
     commands = ["evaluate labels/", "train kinds vectors/", "search vectors/ --like photos/00.png"]
     for command in commands:
         assert "--prune" in run(command, 1)
@@ -156,7 +157,8 @@ def test_a_classifier_is_not_judged_on_the_images_that_it_has_learned() -> None:
     os.rename("pets/red/00.png", "pets/blue/00.png")
     write_image("pets/red/new.png", IMAGES)
     held_out = run_json(f"train kinds pets --model {EMBEDDER}")["accuracy"]
-    own = run_json("infer kinds pets --out rows.csv")
+    own = run_json("infer kinds pets --out rows.csv --report page.html")
+    assert "No accuracy: the model was trained" in Path("page.html").read_text()
     assert own["accuracy_is_of_training"] and own["accuracy"] == pytest.approx(held_out)
     assert run_json("infer kinds pets/*/0*.png --out rows.csv")["accuracy"] is None
     shutil.copytree("pets", "others")
@@ -231,6 +233,8 @@ def test_get_writes_all_columns_or_nothing(node: str) -> None:
     for job, option in enumerate(["--top 2", "--embeddings"]):
         run(f"infer colors.onnx photos {option}", node=node)
         run(f"wait {job}", node=node)
+    Path("mine.csv").write_text("file,label")
+    assert "remove it" in run("get 0.csv mine.csv", 1, node)
     run("get 0.csv rows.csv", node=node)
     assert "label2" in Path("rows.csv").read_text()
     assert "results 1" in run("get 1.csv rows.csv", 1, node)

@@ -55,6 +55,9 @@ pub enum Obstacle {
     /// `--allow-change model` has continued the table, or its files come from several jobs.
     #[error("the table has rows of another model: let one model compute a new table")]
     OtherModel,
+    /// The model has learned from some of the images.
+    #[error("the model was trained on images of this dataset")]
+    TrainingImages,
     /// A file has more rows than its metadata says.
     #[error(
         "the table is a concatenation, so its rows may be of several models: name a file or a \

@@ -18,7 +18,7 @@ use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::{ByteRange, FilePart, RelativePath};
 
 use self::files::{OpenError, TableFiles};
-use self::manifest::{Manifest, Options};
+use self::manifest::{EarlierModel, Manifest, Options};
 use dlc_storage::{Root, SourceError};
 
 /// A table of results cannot be read.
@@ -79,6 +79,8 @@ pub struct RecordedJob {
     pub is_unfinished: bool,
     /// Whether `--allow-change model` has continued the table.
     pub has_earlier_models: bool,
+    /// Whether the rows are known to be of several models, or of several sets of labels or tiles.
+    pub is_mixed: bool,
     /// Whether a file has more rows than its metadata says, which thus describes only some rows.
     pub is_concatenated: bool,
     /// Whether a single file is too old to record `--output` and `--keep embedding`.
@@ -135,6 +137,10 @@ impl SavedTable {
             has_other_embeddings: metadata.contains_key("kept_embedding"),
             threshold: metadata.get("threshold").and_then(|text| text.parse().ok()),
             is_unfinished: metadata.get("complete").is_some_and(|text| text == "false"),
+            is_mixed: metadata.contains_key("mixed"),
+            vanished: metadata
+                .get("vanished")
+                .and_then(|text| VanishedWarning::new(text.parse().ok()?)),
             ..RecordedJob::default()
         };
         for file in self.files().filter(|file| !is_part(file.file)) {
@@ -162,6 +168,9 @@ impl SavedTable {
         job.rows = manifest.rows;
         job.is_unfinished = !manifest.complete;
         job.has_earlier_models = !manifest.earlier_models.is_empty();
+        job.is_mixed = manifest.earlier_models.iter().any(|EarlierModel { options }| {
+            options.labels != manifest.options.labels || options.tile != manifest.options.tile
+        });
         job.vanished = manifest.vanished_warning();
         Ok(job)
     }

@@ -337,7 +337,15 @@ fn decode_generic(
     let is_bilevel = decoder.original_color_type() == ExtendedColorType::L1;
     let mode = if is_bilevel { Some(Mode::Bilevel) } else { headers::indexed_mode(format, bytes) };
     drop(decoder);
-    let significant_bits = if format == ImageFormat::Tiff { bits_of_tiff(bytes) } else { None };
+    let significant_bits = match format {
+        ImageFormat::Tiff => bits_of_tiff(bytes),
+        // The decoder scales a smaller range to all 16 bits.
+        ImageFormat::Pnm => {
+            let is_scaled = |pnm: PnmDecoder<_>| pnm.header().maximal_sample() < u16::MAX.into();
+            PnmDecoder::new(bytes).is_ok_and(is_scaled).then_some(16)
+        }
+        _ => None,
+    };
     if format == ImageFormat::Tiff {
         // Memory needs no further metering: the tags are parsed, and `check_tiff` bounds the
         // buffers of each strip.

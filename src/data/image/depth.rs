@@ -1,6 +1,6 @@
 //! Reduces samples of 16 bits, and floats, to 8 bits.
 //!
-//! Microscopes and X-ray machines often store 10 to 14 bits in the low end of 16. The high bytes of
+//! Microscopes and X-ray machines often store 10 or 12 bits in the low end of 16. The high bytes of
 //! such an image are nearly black, and only its file can say what white is.
 
 use image::DynamicImage;
@@ -59,8 +59,8 @@ pub(crate) fn narrow(
         used = pixel[..colors].iter().fold(used, |used, sample| used | read(*sample));
     }
     let shift = match significant_bits.map(|bits| 16 - u32::from(bits.clamp(1, 16))) {
-        // PNG wants the spare bits at the low end, where a dark image then has only zeros.
-        Some(spare) if used.leading_zeros() >= spare && used.trailing_zeros() < spare => spare,
+        // PNG wants the spare bits at the low end. A dark image has only its rounding there.
+        Some(spare) if used.leading_zeros() >= spare && used % (1 << spare) > 1 => spare,
         None if (1..BLACK_BELOW).contains(&used) => return Err(ImageError::UnusedBits),
         _ => 0,
     };

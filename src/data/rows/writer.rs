@@ -193,6 +193,18 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
+    /// Records in the metadata of a Parquet file what the manifest of the rows' table knows: the
+    /// number of results of `vanished` inputs, and whether the rows are of several models (`mixed`).
+    pub fn record_flaws(&mut self, vanished: u64, is_mixed: bool) {
+        let Encoder::Parquet(encoder) = &mut self.encoder else { return };
+        if vanished > 0 {
+            encoder.annotate("vanished", vanished);
+        }
+        if is_mixed {
+            encoder.annotate("mixed", true);
+        }
+    }
+
     /// Records the classes of the model, in the model's order, as the JSON list `dlc.labels` in the
     /// metadata of a Parquet file. The text formats have no place for that list.
     pub fn record_labels(&mut self, labels: &[String]) {

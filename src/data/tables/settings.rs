@@ -71,6 +71,16 @@ impl Settings {
         SettingsTag(u64::from_str_radix(&self.tag, 16).unwrap_or_default())
     }
 
+    /// Returns whether an earlier run had options with which the same weights answer another
+    /// question.
+    pub(crate) fn had_other_question(&self) -> bool {
+        let differs = |earlier: &Recipe| {
+            let is_changed = |name| earlier.options.get(name) != self.recipe.options.get(name);
+            ["labels", "tile"].into_iter().any(is_changed)
+        };
+        self.earlier_models.iter().any(differs)
+    }
+
     /// Returns the settings with which a further run continues the table.
     pub(crate) fn continued(mut self, orders: &WriterOrders) -> Result<Settings, WriteError> {
         let WriterOrders { spec, parts, .. } = orders;

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_model::backend::{BackendError, GraphForm};
 use dlc_os::cache::{self, CacheError};
+use dlc_types::model::precision::Arithmetic;
 use libloading::Library;
 use ort::environment::Environment;
 use ort::session::builder::SessionBuilder;
@@ -95,9 +96,10 @@ impl Gpu {
         environment: &Environment,
         builder: SessionBuilder,
         graph: GraphForm,
+        arithmetic: Arithmetic,
     ) -> ort::Result<SessionBuilder> {
         match self.provider {
-            Provider::Cuda => cuda::attach(builder, self.index, graph),
+            Provider::Cuda => cuda::attach(builder, self.index, graph, arithmetic),
             Provider::WebGpu => webgpu::attach(environment, builder),
         }
     }

@@ -5,6 +5,7 @@ use std::io;
 
 use dlc_model::backend::{BackendError, GpuError, GraphForm};
 use dlc_sandbox::{Hardware, OWN_PROGRAM, Sandbox, SandboxError, Server};
+use dlc_types::model::precision::Arithmetic;
 use ort::session::Session;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -87,7 +88,7 @@ pub(crate) fn enter(provider: Provider) -> io::Result<(Server, Result<Inventory,
 
 /// Runs the test model on `gpu`, whose driver must have [started](enter).
 pub(crate) fn open(gpu: Gpu) -> Result<OpenGpu, BackendError> {
-    let delegate = Some(Delegate::Gpu(gpu, GraphForm::Original));
+    let delegate = Some(Delegate::Gpu(gpu, GraphForm::Original, Arithmetic::Float32));
     let options = SessionOptions { delegate, ..SessionOptions::with_threads(1) };
     let session = onnx::start_session(TEST_MODEL, options).map_err(unusable)?;
     let input = onnx::to_input(&[1], vec![1.0_f32])?;

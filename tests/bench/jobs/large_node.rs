@@ -3,7 +3,6 @@
 //! The images are tiny, so that two real cores can decode them. All simulated times are multiplied
 //! by `SLOWDOWN`, 8 by default.
 
-use std::fs;
 use std::io::Cursor;
 use std::path::Path;
 use std::process::Command;

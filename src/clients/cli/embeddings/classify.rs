@@ -212,6 +212,7 @@ impl Classifier {
             writer.record_labels(self.labels());
             writer.record_options(&self.spec);
             writer.record_model(Some(&record));
+            writer.record_flaws(table.job.vanished.map_or(0, |warning| warning.count()), false);
             writer.describe_coverage(0, !table.job.is_unfinished);
         });
         Ok((written?, counts))

@@ -111,8 +111,7 @@ fn write_csv(
         Err(TableError::NestedInCsv(column)) => return Err(UnfitForCsv { job, column }.into()),
         layout => layout?,
     };
-    // `get` replaces its destination as `cp` does, unless that is a table with the user's edits.
-    let target = output_file::prepare(local, |_| true)?;
+    let target = output_file::prepare(local, |_| false)?;
     warn_of_vanished(&rows);
     let file = HashedFile { file: target.create()?, hasher: blake3::Hasher::new() };
     let mut table = TableWriter::new(file, layout, &rows.model);

@@ -83,13 +83,10 @@ pub(crate) fn train_linear_probe(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let name = &ModelName::for_user_model(name)?;
-    match caller.node {
-        // The node ends with this command, so only the copy of the linear probe in the user's data
-        // directory will remain.
-        NodeKind::Temporary => saved_linear_probes::check_writable()?,
-        NodeKind::Lasting if options.share.is_empty() => {}
-        NodeKind::Lasting => return Err(UsageError::ShareOfCluster.into()),
+    if caller.node == NodeKind::Lasting && !options.share.is_empty() {
+        return Err(UsageError::ShareOfCluster.into());
     }
+    saved_linear_probes::check_writable()?;
     let report = options.report.as_deref().map(ReportFile::open).transpose()?;
     // With `--column` alone, the table is a list of images.
     let may_be_table = options.column.is_none() || options.labelled_dataset.is_some();
@@ -132,7 +129,7 @@ fn train_on_table(
         addresses.push(training_data::address(client, dataset.address())?);
     }
     let source = ExampleSource { name: table_name, addresses };
-    let (_, validation) = fit(client, name, source, &backbone, &examples, caller.node)?;
+    let (_, validation) = fit(client, name, source, &backbone, &examples)?;
     let seconds = started.elapsed().as_secs_f64();
     if let Some(report) = report {
         report.write(&table.render_probe(name, dataset, versions, &validation)?)?;
@@ -172,7 +169,7 @@ fn train_on_images(
     // The embeddings are an intermediate result, which would otherwise stay replicated in SDFS.
     files::delete(client, &FileName::for_job_results(job))?;
     let examples = Examples::new(dataset, images, &expected)?;
-    let (probe, validation) = fit(client, name, source, &backbone, &examples, caller.node)?;
+    let (probe, validation) = fit(client, name, source, &backbone, &examples)?;
     let seconds = started.elapsed().as_secs_f64();
     if let Some(report) = report {
         // The report is about the probe, and not about its backbone.
@@ -198,7 +195,6 @@ fn fit(
     source: ExampleSource,
     backbone: &Backbone,
     examples: &Examples,
-    node: NodeKind,
 ) -> Result<(PublishedModel, Validation), CommandError> {
     let validation = linear_probe::validate(examples)?;
     if let Some(warning) = validation.warning() {
@@ -214,13 +210,7 @@ fn fit(
     let labels = examples.classes.clone();
     let (probe, manifest) =
         backbone.publish_probe(client, name, source.name, labels, head, training)?;
-    match saved_linear_probes::save(&manifest) {
-        // A cluster keeps the probe. But an older saved probe would stand in for it elsewhere.
-        Err(error) if node == NodeKind::Lasting && !saved_linear_probes::names().contains(name) => {
-            notice(&format!("{name} is published, but lasts only as long as the cluster: {error}"));
-        }
-        saved => saved?,
-    }
+    saved_linear_probes::save(&manifest)?;
     Ok((probe, validation))
 }
 

@@ -3,10 +3,13 @@
 
 use std::path::Path;
 
-use dlc_client::{Client, ClientError, datasets};
+use dlc_client::{Client, ClientError, datasets, registry};
 use dlc_datasets::Split;
 use dlc_model::manifest::Training;
 use dlc_os::progress;
+use dlc_storage::Glob;
+use dlc_types::Digest;
+use dlc_types::model::ModelOrigin;
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::selection::{join_glob, split_root};
 
@@ -37,9 +40,37 @@ impl Overlap {
             Ok(rest) if rest.iter().any(is_test) => Overlap::None,
             Ok(_) => Overlap::Partial,
             Err(_) if learned.starts_with(other) => Overlap::Partial,
+            Err(_) if selects(learned, other) || selects(other, learned) => Overlap::Partial,
             Err(_) => Overlap::None,
         }
     }
+}
+
+/// Returns the training of the `model` of a job if `train` has made it, and the address of the job's
+/// `dataset`.
+///
+/// # Errors
+/// A request fails.
+pub(crate) fn find_training(
+    client: &mut Client,
+    model: Digest,
+    dataset: &str,
+) -> Result<Option<(Training, String)>, ClientError> {
+    let probe = registry::published(client)?.into_iter().find(|entry| {
+        let origin = &entry.model.origin;
+        entry.model.digest == model
+            && matches!(origin, ModelOrigin::LinearProbe { .. } | ModelOrigin::Composite(_))
+    });
+    let Some(probe) = probe else { return Ok(None) };
+    let Some(training) = registry::read_manifest(client, &probe)?.training else { return Ok(None) };
+    Ok(Some((training, address(client, dataset)?)))
+}
+
+/// Returns whether the glob in `address`, if it has one, selects `path` or files below it.
+fn selects(address: &Path, path: &Path) -> bool {
+    let Some((root, Some(glob))) = split_root(&address.to_string_lossy()) else { return false };
+    let (Ok(glob), Ok(rest)) = (Glob::new(&glob), path.strip_prefix(root)) else { return false };
+    glob.matches(rest) || glob.may_match_below(rest)
 }
 
 /// Returns the address of a job's `dataset` that all its names have in common: a path without
@@ -80,6 +111,13 @@ mod tests {
             ("/data/pets2", Overlap::None),
         ] {
             assert_eq!(Overlap::of("/data/pets".as_ref(), other.as_ref()), expected, "{other}");
+        }
+        for (other, expected) in [
+            ("/data/train-000.tar", Overlap::Partial),
+            ("/data/*.tar", Overlap::Partial),
+            ("/data/val-*.tar", Overlap::None),
+        ] {
+            assert_eq!(Overlap::of("/data/train-*.tar".as_ref(), other.as_ref()), expected);
         }
     }
 }

@@ -1,17 +1,16 @@
 //! The accuracy with which `infer` ends, or why a dataset with true labels gets none.
 
-use dlc_client::{Client, ClientError, jobs, registry};
+use dlc_client::{Client, ClientError, jobs};
 use dlc_evaluation::metrics::describe_accuracy;
 use dlc_evaluation::{Obstacle, RowsSummary, classification};
 use dlc_messages::client::{JobInfo, JobSummary};
 use dlc_model::manifest::Training;
 use dlc_os::terminal::notice;
 use dlc_types::metrics::accuracy::Accuracy;
-use dlc_types::model::ModelOrigin;
 use dlc_types::parts::PartsSummary;
 use serde_json::{Value, json};
 
-use crate::models::training_data::{self, Overlap};
+use crate::models::training_data::{Overlap, find_training};
 use crate::output::report::StoredJob;
 
 /// A table that has rows of earlier runs is read again for its accuracy only up to these sizes,
@@ -35,8 +34,6 @@ enum NoScore {
     NoLabels,
     OtherClasses,
     Unrepresentative(Obstacle),
-    /// The model has learned from some of the images.
-    TrainingImages,
     /// The table has rows of earlier runs, and is too large to read again.
     LargeTable,
     /// The rows of earlier runs cannot be evaluated, for this reason.
@@ -57,7 +54,6 @@ impl NoScore {
                                       `evaluate` names"
                 .into(),
             NoScore::Unrepresentative(obstacle) => obstacle.to_string(),
-            NoScore::TrainingImages => "the model was trained on images of this dataset".into(),
             NoScore::LargeTable => "the table has rows of earlier runs, and is too large to read \
                                     again here. `evaluate` reads all rows"
                 .into(),
@@ -73,9 +69,11 @@ pub(crate) fn add_accuracy(
     text: &mut String,
     json: &mut Value,
 ) {
-    let score = score(client, ended).and_then(|score| match find_training(client, &ended.info)? {
-        Some((training, address)) => account_for_training(score, &training, &[address]),
-        None => Ok(score),
+    let score = score(client, ended).and_then(|score| {
+        match find_training(client, ended.info.digest, &ended.info.dataset)? {
+            Some((training, address)) => account_for_training(score, &training, &[address]),
+            None => Ok(score),
+        }
     });
     add_score(score, text, json);
 }
@@ -98,22 +96,6 @@ pub(crate) fn add_counted_accuracy(
     add_score(score, text, json);
 }
 
-/// Returns the training of the job's model if `train` has made it, and the address of the job's
-/// dataset.
-fn find_training(
-    client: &mut Client,
-    info: &JobInfo,
-) -> Result<Option<(Training, String)>, ClientError> {
-    let probe = registry::published(client)?.into_iter().find(|entry| {
-        let origin = &entry.model.origin;
-        entry.model.digest == info.digest
-            && matches!(origin, ModelOrigin::LinearProbe { .. } | ModelOrigin::Composite(_))
-    });
-    let Some(probe) = probe else { return Ok(None) };
-    let Some(training) = registry::read_manifest(client, &probe)?.training else { return Ok(None) };
-    Ok(Some((training, training_data::address(client, &info.dataset)?)))
-}
-
 /// Replaces the `score` of a model on its own training data.
 fn account_for_training(
     score: Score,
@@ -122,7 +104,7 @@ fn account_for_training(
 ) -> Result<Score, NoScore> {
     match Overlap::find(training, addresses) {
         Overlap::None => Ok(score),
-        Overlap::Partial => Err(NoScore::TrainingImages),
+        Overlap::Partial => Err(NoScore::Unrepresentative(Obstacle::TrainingImages)),
         Overlap::Same => Ok(Score {
             correct: training.correct,
             labelled: training.held_out,

@@ -3,16 +3,18 @@
 use std::io::Write as _;
 
 use dlc_client::{Client, jobs};
-use dlc_evaluation::{EndedJob, EvaluationError, RowsSummary, Thumbnails, report};
+use dlc_evaluation::{EndedJob, EvaluationError, Obstacle, RowsSummary, Thumbnails, report};
 use dlc_messages::results::ResultSummary;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::progress;
 use dlc_os::terminal::notice;
 use dlc_rows::TableFormat;
 use dlc_types::JobId;
+use dlc_types::job::JobSpec;
 use dlc_types::row::{Row, RowImage};
 
 use crate::CommandError;
+use crate::models::training_data::{Overlap, find_training};
 use crate::output::output_file::{self, OutputFileError};
 
 /// A path to which a report can be written.
@@ -37,8 +39,14 @@ impl ReportFile {
     /// The job's rows cannot be read, or the file cannot be written.
     pub(crate) fn write_job(&self, client: &mut Client, job: JobId) -> Result<(), CommandError> {
         let summary = &jobs::results(client, job)?.summary;
-        let page =
-            report::render(&mut StoredJob { client, summary }, &RowsSummary::of_job(summary));
+        let mut rows = RowsSummary::of_job(summary);
+        let JobSpec { model, dataset, .. } = &summary.spec;
+        if let Some((training, address)) = find_training(client, model.digest, dataset)?
+            && Overlap::find(&training, &[address]) != Overlap::None
+        {
+            rows.obstacle = Some(Obstacle::TrainingImages);
+        }
+        let page = report::render(&mut StoredJob { client, summary }, &rows);
         Ok(self.write(&page?)?)
     }
 

@@ -171,6 +171,8 @@ impl TableOutput {
             writer.record_labels(&summary.labels);
             writer.record_options(&summary.spec.output);
             writer.record_model(rows.model_record(&summary.spec));
+            let vanished = summary.vanished_warning().map_or(0, |warning| warning.count());
+            writer.record_flaws(vanished, summary.has_other_model());
             writer.describe_coverage(summary.skipped, summary.is_complete);
         });
         bar.finish_and_clear();

@@ -10,6 +10,8 @@ use crate::error::Failure;
 
 /// Maximum number of labels in a user's list.
 const LABELS_MAX: usize = 1_000;
+/// The file in which the Python package passes on a list, whose only label may have commas.
+const PYTHON_LIST: &str = "list-of-labels.txt";
 /// What separates the labels of a list.
 const SEPARATORS: [char; 4] = [',', ';', '，', '、'];
 
@@ -58,7 +60,8 @@ pub(crate) fn parse(argument: &str) -> Result<Vec<String>, LabelsError> {
             std::fs::read(path).map_err(|cause| LabelsError::Read { path: path.into(), cause })?;
         let text = String::from_utf8(text).map_err(|_| LabelsError::NotUtf8(path.into()))?;
         let labels = trim(text.trim_start_matches('\u{feff}').split(['\n', '\r']));
-        if matches!(&labels[..], [only] if only.contains(SEPARATORS)) {
+        let is_list_of_python = path.ends_with(PYTHON_LIST);
+        if matches!(&labels[..], [only] if only.contains(SEPARATORS)) && !is_list_of_python {
             return Err(LabelsError::OneLine(path.into()));
         }
         labels

@@ -3,8 +3,10 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use dlc_datasets::Source;
 use dlc_os::progress;
 use dlc_types::FileName;
+use dlc_types::source::selection::Selection;
 
 use super::{DatasetError, LocalDataset};
 use crate::error::{ErrorKind, OperationError};
@@ -47,8 +49,11 @@ pub fn check_same_as_directory(client: &mut Client, name: &str) -> Result<(), Cl
         None => LocalDataset::from_tree(Path::new(name), Some(name), limit),
     };
     let is_same = match local {
-        // Such a directory is no dataset, so the name has only one meaning.
-        Err(DatasetError::NoImages(_) | DatasetError::Root(_)) => true,
+        // Without images or shards, the directory is no dataset, and the name has one meaning.
+        Err(DatasetError::NoImages(_) | DatasetError::Root(_)) => {
+            let source = Source::local(name.as_ref(), Selection::default());
+            !source.and_then(|source| source.detect_format()?.has_inputs()).unwrap_or(false)
+        }
         Err(_) => false,
         Ok(local) => {
             let Comparison { same, lost, is_relabelled } = compare(client, &local)?;

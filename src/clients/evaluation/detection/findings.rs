@@ -93,22 +93,34 @@ pub fn warnings(
     warnings
 }
 
+/// Some images, what they have, and the rule that they break.
+type Pitfall<'a> = (&'a Tally, &'a str, &'a str);
+
+/// Returns the signs of boxes in another format, each with whether it is frequent enough to prove
+/// that. A single box may well be tiny, or overhang its image.
+fn format_pitfalls(pitfalls: &Pitfalls) -> [(Pitfall<'_>, bool); 3] {
+    let Pitfalls { fractional_truths, fractional_detections, overhanging, .. } = pitfalls;
+    let in_pixels = "a row's `box` must be in pixels";
+    [
+        (
+            (fractional_truths, "true boxes that look like fractions", IN_PIXELS),
+            pitfalls.with_truths,
+        ),
+        ((overhanging, "true boxes far beyond the edge", IN_PIXELS), pitfalls.with_truths),
+        (
+            (fractional_detections, "detections that look like fractions", in_pixels),
+            pitfalls.with_detections,
+        ),
+    ]
+    .map(|(pitfall, total)| (pitfall, 2 * pitfall.0.count >= total))
+}
+
 /// Says why the boxes cannot be compared, if they cannot.
 pub(super) fn explain_unfit_boxes(pitfalls: &Pitfalls) -> Option<String> {
-    let causes = [
-        (
-            &pitfalls.rotated,
-            "rotated true boxes",
-            "COCO's metric ignores the rotation, so annotate the upright boxes around them",
-        ),
-        (&pitfalls.fractional_truths, "true boxes that look like fractions", IN_PIXELS),
-        (
-            &pitfalls.fractional_detections,
-            "detections that look like fractions",
-            "a row's `box` must be in pixels",
-        ),
-    ];
-    causes.into_iter().find_map(|pitfall| describe_pitfall("No mAP", pitfall))
+    let upright = "COCO's metric ignores the rotation, so annotate the upright boxes around them";
+    let rotated = ((&pitfalls.rotated, "rotated true boxes", upright), true);
+    let mut proven = [rotated].into_iter().chain(format_pitfalls(pitfalls)).filter(|(_, is)| *is);
+    proven.find_map(|(pitfall, _)| describe_pitfall("No mAP", pitfall))
 }
 
 fn pitfall_warnings(pitfalls: &Pitfalls) -> Vec<String> {
@@ -116,15 +128,13 @@ fn pitfall_warnings(pitfalls: &Pitfalls) -> Vec<String> {
         "COCO's metric counts only {DETECTIONS_MAX} detections per image and class, so cut such \
          images into parts"
     );
-    let causes = [
-        (&pitfalls.overhanging, "true boxes far beyond the edge", IN_PIXELS),
-        (&pitfalls.crowded, "too many objects", &limit),
-    ];
-    let describe = |pitfall| describe_pitfall("The mAP may be wrong", pitfall);
-    causes.into_iter().filter_map(describe).collect()
+    let rare = format_pitfalls(pitfalls).into_iter().filter(|(_, is_proven)| !is_proven);
+    let causes =
+        rare.map(|(pitfall, _)| pitfall).chain([(&pitfalls.crowded, "too many objects", &*limit)]);
+    causes.filter_map(|pitfall| describe_pitfall("The mAP may be wrong", pitfall)).collect()
 }
 
-fn describe_pitfall(effect: &str, (tally, cause, remedy): (&Tally, &str, &str)) -> Option<String> {
+fn describe_pitfall(effect: &str, (tally, cause, remedy): Pitfall) -> Option<String> {
     let images = describe(tally, effect, "image", &format!(" with {cause}"))?;
     Some(format!("{images} Note that {remedy}."))
 }

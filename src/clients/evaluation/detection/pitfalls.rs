@@ -29,6 +29,10 @@ pub struct Pitfalls {
     pub(super) overhanging: Tally,
     /// Images with more objects of one class than the metric counts detections.
     pub(super) crowded: Tally,
+    /// The number of all images that have true boxes.
+    pub(super) with_truths: u64,
+    /// The number of all images that have detections.
+    pub(super) with_detections: u64,
 }
 
 impl Pitfalls {
@@ -37,6 +41,8 @@ impl Pitfalls {
         let truths = Vec::from_iter(image.boxes.iter().map(|truth| truth.rectangle));
         let found = detections.boxes.iter().map(|found| Rectangle::from_corners(found.bounds));
         let size = image.size.unwrap_or([detections.width, detections.height].map(f64::from));
+        self.with_truths += u64::from(!truths.is_empty());
+        self.with_detections += u64::from(!detections.boxes.is_empty());
         for (tally, applies) in [
             (&mut self.rotated, image.has_rotated_box),
             (&mut self.fractional_truths, are_fractions(&truths)),

@@ -104,7 +104,7 @@ def infer(
         if out is None:
             with _rows_file(model_name, dataset, extra, scratch, progress) as file:
                 table = dataset.complete(read_table(file), 0)
-                _computed.remember(table)
+                _computed.remember(table, inputs)
                 return table
         if not names_file(out):
             dataset.check_has_paths()
@@ -133,7 +133,7 @@ def infer_batches(
             offset = 0
             for batch in read_batches(file, rows):
                 completed = dataset.complete(batch, offset)
-                _computed.remember(completed)
+                _computed.remember(completed, inputs)
                 yield completed
                 offset += batch.num_rows
 

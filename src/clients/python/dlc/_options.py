@@ -189,6 +189,6 @@ def _labels_argument(labels: Any, scratch: Path) -> str:
     for label in labels:
         if not isinstance(label, str) or "\n" in label or not label.strip():
             raise InvalidInputError(f"the label {label!r} is not one line of text: rename it")
-    file = scratch / "labels.txt"
+    file = scratch / "list-of-labels.txt"
     file.write_text("".join(f"{label}\n" for label in labels), encoding="utf-8")
     return str(file)

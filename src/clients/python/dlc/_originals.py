@@ -6,6 +6,7 @@ the inputs that the caller names, or else among those of a job of this process.
 
 from __future__ import annotations
 
+import functools
 import glob
 import json
 import os
@@ -91,21 +92,26 @@ def _open_lists(root: Path, dataset: str) -> ImageFinder:
     paths = [dataset] if os.path.isfile(dataset) else glob.glob(dataset, recursive=True)
     lists = {os.path.abspath(path) for path in paths if os.path.isfile(path)}
 
-    def has_entry(path: str, name: str) -> bool:
+    @functools.lru_cache(maxsize=None)
+    def entries_of(path: str) -> set[str]:
         if path.lower().endswith((".parquet", ".parq", ".pq")):
             # A path may be the field of a struct, beside the bytes of an image.
             with pq.ParquetFile(path) as file:
                 texts = [leaf.path for leaf in file.schema if leaf.logical_type.type == "STRING"]
-                return name in _entries(file.read(texts).flatten(), None)
+                return _entries(file.read(texts).flatten(), None)
         with pa.input_stream(path) as stream:
-            content = stream.read()
-        return name.encode() in content or json.dumps(name).encode() in content
+            text = stream.read().decode("utf-8-sig", errors="replace")
+        # An entry is a line, a line without its last word, a quoted text, or a field.
+        lines = text.splitlines()
+        unlabelled = (line.rpartition(" ")[0] for line in lines)
+        return {*lines, *unlabelled, *text.split('"'), *re.split(r"[\r\n\t,;|]", text)}
 
     def is_input(name: str) -> bool:
         if row := _IN_PARQUET.fullmatch(name):
             if os.path.abspath(root / row[1]) in lists:
                 return True
-        return any(has_entry(path, name) for path in lists)
+        spellings = {name, json.dumps(name)[1:-1]}
+        return any(spellings & entries_of(path) for path in lists)
 
     return _open_known(root, is_input)
 

@@ -16,8 +16,9 @@ use super::inputs::{InputKey, Preparation, batch_length};
 /// Maximum number of queued inputs. Further inputs are ignored.
 const PENDING_MAX: usize = 8_192;
 /// When the cache is full, decoded and queued inputs older than this are dropped: their job has
-/// ended, or other nodes have processed them.
-const STALE_AFTER: Duration = Duration::from_secs(3);
+/// ended, or other nodes have processed them. With two jobs, an input may wait for four tasks of a
+/// second each.
+const STALE_AFTER: Duration = Duration::from_secs(6);
 
 #[derive(Default)]
 pub(crate) struct Prefetcher {
@@ -243,9 +244,9 @@ mod tests {
         prefetcher.enqueue(&mut assignment(0..PENDING_MAX as u64 + 9), second(0));
         assert_eq!(prefetcher.pending.len(), PENDING_MAX);
         decode(&mut prefetcher, second(0), CAPACITY / BATCH_INPUTS_MAX);
-        assert!(prefetcher.next_batch(second(2), CAPACITY).is_none() && !prefetcher.is_idle());
-        prefetcher.enqueue(&mut assignment(9_000..9_003), second(2));
-        assert_eq!(prefetcher.next_batch(second(3), CAPACITY).expect("room").1.len(), 3);
+        assert!(prefetcher.next_batch(second(5), CAPACITY).is_none() && !prefetcher.is_idle());
+        prefetcher.enqueue(&mut assignment(9_000..9_003), second(5));
+        assert_eq!(prefetcher.next_batch(second(6), CAPACITY).expect("room").1.len(), 3);
         assert_eq!(prefetcher.decoded.bytes(), 0);
         assert_eq!(take(&mut prefetcher, &model(1), &[0]), [None]);
     }

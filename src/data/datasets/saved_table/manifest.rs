@@ -50,6 +50,8 @@ pub(super) struct Options {
     pub(super) column: Option<String>,
     pub(super) embeddings: bool,
     pub(super) keep: Vec<String>,
+    pub(super) labels: serde_json::Value,
+    pub(super) tile: serde_json::Value,
 }
 
 #[derive(Deserialize)]

@@ -141,7 +141,11 @@ fn publish_manifest(
     // Someone may have deleted a part. The listing reveals a deletion since this writer opened the
     // table, and the row count reveals a deletion under a previous writer.
     let rows_min = run.current_rows() + run.vanished;
-    let summary = table.summary(Some(run));
+    let mut summary = table.summary(Some(run));
+    if lease.record.settings.had_other_question() {
+        // Zero-shot labels are no part of a model's identity, but they make it another classifier.
+        summary.models.push("the same model with other options".into());
+    }
     if !table.parts().map(|part| &part.file).eq(stored) || summary.rows < rows_min {
         return Err(WriteError::PartsChanged);
     }

@@ -7,6 +7,7 @@ use cudarc::driver::result::{self as driver, DriverError, ctx, device, primary_c
 use cudarc::driver::sys::{self, CUcontext, CUdevice_attribute as Attribute, CUresult};
 use dlc_model::backend::{BackendError, GpuError, GraphForm};
 use dlc_sandbox::{OWN_PROGRAM, SANDBOX_FLAG};
+use dlc_types::model::precision::Arithmetic;
 use ort::ep::cuda::ConvAlgorithmSearch;
 use ort::ep::{ArenaExtendStrategy, CUDA};
 use ort::session::builder::SessionBuilder;
@@ -119,6 +120,7 @@ pub(super) fn attach(
     builder: SessionBuilder,
     index: u8,
     graph: GraphForm,
+    arithmetic: Arithmetic,
 ) -> ort::Result<SessionBuilder> {
     let is_tuned = graph == GraphForm::Rewritten;
     let provider = CUDA::default()
@@ -126,7 +128,9 @@ pub(super) fn attach(
         // Tensor cores need TF32 for float32, and the channels of a convolution last.
         .with_tf32(is_tuned)
         .with_prefer_nhwc(is_tuned)
-        .with_fuse_conv_bias(is_tuned)
+        // In float16, cuDNN compiles each fused convolution for each batch size, which takes 7 s for
+        // ResNet-50. Its kernel for the patches of a ViT also halves that model's rate.
+        .with_fuse_conv_bias(is_tuned && arithmetic == Arithmetic::Float32)
         // By default each new batch size is benchmarked, and doubles the reserved memory.
         .with_conv_algorithm_search(ConvAlgorithmSearch::Heuristic)
         .with_arena_extend_strategy(ArenaExtendStrategy::SameAsRequested);

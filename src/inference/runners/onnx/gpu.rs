@@ -204,7 +204,7 @@ fn start_session(
     if let Some(affine) = normalization.affine() {
         detached = onnx::take_levels(&detached, graph, &affine)?;
     }
-    let delegate = Some(Delegate::Gpu(gpu, execution.graph));
+    let delegate = Some(Delegate::Gpu(gpu, execution.graph, execution.arithmetic));
     let files = Vec::from_iter(tensors.iter().map(|(name, data)| (name.as_str(), &data[..])));
     start_detached(&detached, &files, SessionOptions { delegate, ..SessionOptions::new(1, input) })
 }

@@ -13,6 +13,7 @@ use dlc_model::backend::{BackendError, GpuError, GraphForm, Runtime, SignatureEr
 use dlc_model::manifest::InputSpec;
 use dlc_model::onnx::{DETACHED_FILE, LEVELS_PREFIX, MASK_NAME, detach_weights};
 use dlc_model::tensor::{Elements, Tensor};
+use dlc_types::model::precision::Arithmetic;
 use half::f16;
 use ort::environment::Environment;
 use ort::session::builder::SessionBuilder;
@@ -57,7 +58,7 @@ pub(crate) struct SessionOptions {
 #[derive(Clone, Copy)]
 pub(crate) enum Delegate {
     /// A GPU that this process has opened, and the form of the graph that it gets.
-    Gpu(Gpu, GraphForm),
+    Gpu(Gpu, GraphForm, Arithmetic),
     /// OpenVINO in bfloat16, which computes this many batches at once, each on one thread.
     OpenVino { streams: usize },
 }
@@ -107,7 +108,9 @@ pub(super) fn start_detached(
         if let Some(delegate) = delegate {
             builder = builder.with_config_entry("session.record_ep_graph_assignment_info", "1")?;
             builder = match delegate {
-                Delegate::Gpu(gpu, graph) => gpu.attach(environment, builder, graph)?,
+                Delegate::Gpu(gpu, graph, arithmetic) => {
+                    gpu.attach(environment, builder, graph, arithmetic)?
+                }
                 Delegate::OpenVino { streams } => openvino::attach(environment, builder, streams)?,
             };
         }

@@ -2,7 +2,6 @@
 //! own. The coordinator, the writer and the worker are separate processes.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

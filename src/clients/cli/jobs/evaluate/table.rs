@@ -152,6 +152,7 @@ impl TableRows {
     fn find_obstacle(&self, name: &str, recorded: &RecordedJob) -> Option<Obstacle> {
         match dlc_datasets::model_of_table(name) {
             _ if recorded.is_concatenated => Some(Obstacle::Concatenated),
+            _ if recorded.is_mixed => Some(Obstacle::OtherModel),
             Err(TableModelError::Mixed { .. }) => Some(Obstacle::OtherModel),
             Err(_) if recorded.has_earlier_models => Some(Obstacle::OtherModel),
             // The rows of vanished inputs match no image of the dataset, and so do not count.

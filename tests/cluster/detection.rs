@@ -100,7 +100,10 @@ fn boxes_are_compared_with_annotations_and_drawn() {
 
     let evaluate = ["evaluate", "0", "--annotations", "coco.json", "--report", "report.html"];
     let evaluation = cluster.json("n1", &evaluate);
-    assert_eq!(evaluation["map50"], 0.5, "{evaluation}");
+    // The job had the default threshold.
+    assert!(evaluation["map50"].is_null(), "{evaluation}");
+    let brick = &evaluation["classes"][1];
+    assert_eq!([&brick["precision"], &brick["recall"]], [0.5, 1.0], "{evaluation}");
     assert_eq!(["images", "missing", "unannotated"].map(|key| &evaluation[key]), [2, 1, 1]);
     assert_eq!(evaluation["unknown_labels"], json!([MARKUP]));
     let text = cluster.ok("n1", &evaluate);

@@ -133,6 +133,7 @@ fn invalid_models_are_rejected_with_one_line_and_harm_no_node() {
         let lines: Vec<&str> = error.lines().filter(is_error).collect();
         assert!(lines.len() == 1 && lines[0].contains(reason), "{reason}: {error}");
     };
+    save_model(dir.join("valid.onnx"), &valid);
     std::thread::scope(|scope| {
         scope.spawn(|| assert_rejected("endless.onnx", &endless_loop(""), "took too long"));
         assert_rejected("text.onnx", b"this is a text", "not an ONNX file");

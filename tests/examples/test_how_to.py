@@ -148,6 +148,7 @@ def test_masks(page):
     dlc.Model.from_torch(segmenter, shrink, labels=COLORS, task="segmentation").save("segformer")
     dlc.Model.from_torch(nn.Conv2d(3, 1, 1), shrink, task="depth").save("depth-anything")
     export(nn.Conv2d(3, 1, 1), [1, 3, 8, 8], "rmbg.onnx")
+    Path("preprocessor_config.json").write_text('{"size": 8, "image_mean": 0.5, "image_std": 1}')
     page.run()
     weights = SimpleNamespace(transforms=lambda: shrink)
     page.run_python(deeplab=segmenter, weights=weights, names=COLORS)
@@ -176,7 +177,8 @@ def test_own_model(page, store, sample):
     page.run()
 
     write_model("dinov2.onnx", "image_embeds", numpy.ones((3, 16)))
-    page.run()
+    Path("preprocessor_config.json").unlink()
+    page.run(status=1)
 
 
 def test_prompts(page):

@@ -224,6 +224,10 @@ def agrees(name, expected):
     images = OUT / "images.txt"
     images.write_text("".join(f"{file}\n" for file in FILES))
     command = [DLC, "--node=private", "infer", model_path(name), images, "--top=5", "--out=-"]
+    # If an export states no preprocessing, the refusal proposes what is usual for its exporter.
+    refusal = subprocess.run([*command, "--limit=1"], capture_output=True, text=True).stderr
+    for settings in (line for line in refusal.splitlines() if line.startswith("{")):
+        model_path(name).with_name("preprocessor_config.json").write_text(settings)
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True).stdout
     rows = list(csv.reader(io.StringIO(output)))[1:]
     actual = [labels_above_half(row) if name == "several-labels" else row[1] for row in rows]

@@ -54,6 +54,8 @@ def write_models():
     path = os.environ.get("REFERENCE_MODEL")
     model = onnx.load(path) if path else random_classifier()
     onnx.save(model, "classifier.onnx")
+    with open("preprocessor_config.json", "w") as settings:
+        settings.write('{"crop_pct": 0.875, "do_normalize": true}')
     last = [node for node in model.graph.node if node.op_type == "Gemm"][-1]
     inputs = [model.graph.input[0].name]
     onnx.utils.extract_model("classifier.onnx", "backbone.onnx", inputs, [last.input[0]])

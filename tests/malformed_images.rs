@@ -82,9 +82,12 @@ impl Harness {
         let result = manifest.preprocess(bytes).map(|tensor| tensor.values);
         let elapsed = Usage::of_current_thread().cpu_time - started;
         let peak_bytes = resident_memory("VmHWM").saturating_sub(before);
-        // None of these files has more than 4 bytes per pixel.
+        // These files need at most two buffers of 4 bytes per pixel. A JPEG with several scans also
+        // holds all its coefficients, of 2 bytes per sample.
+        let has_scans = name.contains("progressive") || name.contains("component by component");
+        let pixel_bytes = if has_scans { 12 } else { 8 };
         assert!(
-            peak_bytes <= DECODED_BYTES_MAX as usize / 4 + OVERHEAD_BYTES_MAX,
+            peak_bytes <= DECODED_BYTES_MAX as usize / 32 * pixel_bytes + OVERHEAD_BYTES_MAX,
             "{name}: {peak_bytes} bytes of memory"
         );
         assert!(elapsed <= CPU_TIME_MAX, "{name}: {elapsed:?}");

@@ -336,6 +336,8 @@ fn inputs_that_only_one_node_can_read_get_their_rows() {
             plan.faults.clear();
         };
         let mut sim = Sim::with_plan(seed, std::env::var_os("SHOW").is_some(), edit);
+        // No input waits for a node that has refused the model.
+        sim.model_loads = crate::model_loads::ModelLoads::Quick;
         sim.schedule_plan();
         sim.run();
         assert!(sim.violation.is_none(), "seed {seed}: {}", sim.violation.unwrap());

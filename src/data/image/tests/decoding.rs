@@ -363,11 +363,12 @@ fn a_sixteen_bit_image_is_black_only_if_its_file_says_so() {
         (4_096, None, Ok(16)),
         (0, None, Ok(0)),
         (4_095, Some(12), Ok(255)),
-        (8_193, Some(14), Ok(128)),
+        (8_195, Some(14), Ok(128)),
         (4_095, Some(16), Ok(15)),
         // These have their 12 bits at the high end.
         (0xfff0, Some(12), Ok(255)),
         (0x0ff0, Some(12), Ok(15)),
+        (0x0ff1, Some(12), Ok(15)),
     ] {
         let white = bits.map(|bits| u16::MAX >> (16 - bits));
         for file in [png_of(sample, bits), tiff_of(&[(1, 0)], sample, white)] {

@@ -24,6 +24,12 @@ ERROR_ROWS_STATUS = 3
 EQUAL_SHARE_MIN = 0.995
 
 
+@pytest.fixture(autouse=True)
+def no_settings(workspace):
+    """The workspace's settings crop, and would apply to each ONNX file beside them."""
+    Path("preprocessor_config.json").unlink()
+
+
 def write_model(body, planes="c", sides="h, w"):
     signature = f"(float[n, 3, {sides}] x) => (float[n, {planes}, {sides}] y)"
     text = f'<ir_version: 8, opset_import: ["" : 17]> model {signature} {{ {body} }}'
@@ -269,6 +275,7 @@ def test_masks_survive_a_rerun_and_are_the_same_in_each_format(scenes):
         "./scenes",
         "--task=segmentation",
     ]
+    Path("preprocessor_config.json").write_text('{"size": 16, "do_normalize": true}')
     Path("scenes/bad.png").write_text("no image")
     assert subprocess.run(["dlc", *infer, "--out", "table/"]).returncode == ERROR_ROWS_STATUS
     Path("scenes/8.png").rename("scenes/9.png")
@@ -335,7 +342,7 @@ def write_tied_classes(count):
     text = f'<ir_version: 8, opset_import: ["" : 17]> model {signature} {{ {body} }}'
     Path("tied").mkdir()
     onnx.save(onnx.parser.parse_model(text), "tied/tied.onnx")
-    Path("tied/preprocessor_config.json").write_text('{"size": 8}')
+    Path("tied/preprocessor_config.json").write_text('{"size": 8, "do_normalize": true}')
     return "tied/tied.onnx"
 
 

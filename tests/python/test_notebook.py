@@ -66,6 +66,7 @@ def test_a_notebook_shows_a_bar_and_a_gallery_of_each_kind_of_input():
     write_copies(Path.home())
     shutil.copy("colors.onnx", Path.home())
     shutil.copy("labels.txt", Path.home())
+    shutil.copy("preprocessor_config.json", Path.home())
     count = 'dlc.infer("colors.onnx", ["photos/02.png"] * 4000, batch_size=1).num_rows'
     shows = [
         f'inputs = {it}\ndlc.show(dlc.infer("~/colors.onnx", inputs), inputs)' for it in INPUTS

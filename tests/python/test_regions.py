@@ -220,7 +220,7 @@ def test_options_that_cannot_work_are_refused(detector, classifier):
 
 
 def test_a_notice_says_if_the_second_model_cuts_off_edges(detector, classifier):
-    settings = {"size": {"shortest_edge": 9}, "crop_size": 8}
+    settings = {"size": {"shortest_edge": 9}, "crop_size": 8, "do_normalize": True}
     Path("preprocessor_config.json").write_text(json.dumps(settings))
     chain = ["infer", detector.path, "photos", "--out=rows.jsonl", "--each-box"]
     assert "cuts off the edges" in run(*chain, "colors.onnx")

@@ -304,7 +304,7 @@ def test_the_test_files_of_a_saved_model_are_confined_and_limited(monkeypatch, t
 def test_a_shared_cache_leads_to_no_other_file(monkeypatch, attack):
     monkeypatch.setenv("HF_HUB_CACHE", os.path.abspath("hub"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    cache_file("team/reader", "preprocessor_config.json", '{"size": 8}')
+    cache_file("team/reader", "preprocessor_config.json", '{"size": 8, "do_normalize": true}')
     weights = cache_file("team/reader", "onnx/model.onnx_data", "abc")
     write_reader(weights.with_name("model.onnx"), weights.name)
     assert dlc.infer("team/reader", "photos", task="raw")["y"][0].as_py() == list(b"abc")

@@ -307,7 +307,7 @@ def test_jobs_with_and_without_full_decode_keep_their_own_pixels(cluster):
         )
     expected = function(Image.open("photos/0.jpg")).ravel()
     jobs = [
-        cluster.submit(model, "./photos/*.jpg", full_decode=flag, batch_size=4)
+        cluster.submit(model, "./photos/*.jpg", precision="half", full_decode=flag, batch_size=4)
         for flag in (False, True)
     ]
     reduced, full = (abs(job.wait().to_arrow()["y"].to_pylist() - expected).mean(1) for job in jobs)

@@ -55,14 +55,14 @@ def write_models():
     model = onnx.load(path) if path else random_classifier()
     onnx.save(model, "classifier.onnx")
     with open("preprocessor_config.json", "w") as settings:
-        settings.write('{"crop_pct": 0.875, "do_normalize": true}')
+        json.dump({"size": 256, "crop_size": 224, "do_normalize": True}, settings)
     last = [node for node in model.graph.node if node.op_type == "Gemm"][-1]
     inputs = [model.graph.input[0].name]
     onnx.utils.extract_model("classifier.onnx", "backbone.onnx", inputs, [last.input[0]])
 
 
 def preprocess(path):
-    """Does what torchvision does, which is our default."""
+    """Does what torchvision does."""
     image = Image.open(path).convert("RGB")
     size = [256 * side // min(image.size) for side in image.size]
     left, top = (round((side - 224) / 2) for side in size)

@@ -62,10 +62,10 @@ def write_models():
 
 
 def preprocess(path):
-    """Does what torchvision does."""
+    """Does what transformers does with these settings."""
     image = Image.open(path).convert("RGB")
     size = [256 * side // min(image.size) for side in image.size]
-    left, top = (round((side - 224) / 2) for side in size)
+    left, top = ((side - 224) // 2 for side in size)
     image = image.resize(size, Image.Resampling.BILINEAR).crop((left, top, left + 224, top + 224))
     pixels = (numpy.array(image) / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]
     return pixels.transpose(2, 0, 1)[None].astype("float32")

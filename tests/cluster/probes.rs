@@ -125,7 +125,7 @@ fn a_probe_sees_the_whole_images_of_shards_and_reports_their_label_errors() {
         serde_json::from_str(&run(home, &line, 0)).unwrap()
     };
     let whole = train("whole shards --report page.html");
-    // The wrong test image is a copy of a training image, and so does not count.
+    // The wrong test image is a copy of a training image, so it does not count.
     assert_eq!([&whole["images"], &whole["accuracy"]], [126.0, 1.0]);
     let report = fs::read_to_string(home.join("page.html")).unwrap();
     // Both wrong images are copies of `left200.png`.

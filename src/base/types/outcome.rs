@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub const RESULT_BYTES_MAX: usize = 4 << 20;
 /// Maximum length of an error message in a row, in bytes.
 pub const TEXT_MAX: usize = 1_024;
-/// The version of the image decoders, which keeps a table from mixing rows of different versions.
+/// The version of the image decoders, so that a rerun retries what an older one has refused.
 /// Increment it whenever a change to `dlc-image` alters the pixels of some image, or lets it decode
 /// a file that it could not decode before.
 pub const DECODER_VERSION: u16 = 8;

@@ -13,7 +13,7 @@ use dlc_types::model::ModelOrigin;
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::selection::{join_glob, split_root};
 
-/// How the dataset of a job relates to that of a [`Training`].
+/// How the dataset of a job relates to the dataset of a [`Training`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Overlap {
     None,
@@ -23,7 +23,7 @@ pub(crate) enum Overlap {
 }
 
 impl Overlap {
-    /// Compares the dataset that has these `addresses` with that of `training`.
+    /// Compares the dataset that has these `addresses` with the dataset of `training`.
     pub(crate) fn find(training: &Training, addresses: &[String]) -> Overlap {
         let pairs = training.datasets.iter().flat_map(|learned| {
             addresses.iter().map(move |address| Overlap::of(learned.as_ref(), address.as_ref()))

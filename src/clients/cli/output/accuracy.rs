@@ -24,7 +24,7 @@ struct Score {
     labelled: u64,
     /// Whether the dataset has classes that the model cannot predict.
     has_unknown_classes: bool,
-    /// Whether the counts are those of the training, because the model has learned these rows.
+    /// Whether these are the training's held-out counts, because the model has learned the rows.
     is_of_training: bool,
 }
 

@@ -38,7 +38,7 @@ pub(super) fn check_replacement(
 /// Checks that the stored dataset `name` is what the local directory `name` would upload now.
 ///
 /// # Errors
-/// Their files or true labels differ, or a request fails.
+/// The dataset and the directory differ in their files or true labels, or a request fails.
 pub fn check_same_as_directory(client: &mut Client, name: &str) -> Result<(), ClientError> {
     let name = name.trim_end_matches('/');
     let origin = super::origin(client, name)?;

@@ -163,7 +163,8 @@ impl Backbone {
         training: Training,
     ) -> Result<(PublishedModel, Manifest), ClientError> {
         let task = OutputKind::Classification;
-        let (head, training) = (Some(head), Some(training));
+        let head = Some(head);
+        let training = Some(training);
         let manifest = Manifest { task, labels, head, training, ..self.manifest_for(name) };
         let probe = self.publish(client, &manifest, Some(trained_on.into()))?;
         Ok((probe, manifest))

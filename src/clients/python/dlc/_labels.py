@@ -43,7 +43,7 @@ def write_labels(table: pa.Table, file_of_row: Callable[[int], str], directory: 
 
 
 def has_predictions(columns: list[str]) -> bool:
-    """Returns whether `columns` are those of a table whose `label` holds predictions.
+    """Returns whether the `label` of a table with these `columns` holds predictions.
 
     This is the rule of `has_predictions` in datasets/shards/columns.rs, which cannot see the
     columns of a table in memory.

@@ -1,7 +1,7 @@
 """Finds the image of a row among the inputs of its job.
 
 The rows are untrusted, so they may name only regular files on this machine. The files must be among
-the inputs that the caller names, or else among those of a job of this process.
+the inputs that the caller names, or else among the inputs of a job of this process.
 """
 
 from __future__ import annotations

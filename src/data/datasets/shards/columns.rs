@@ -142,7 +142,7 @@ pub(super) fn is_name_of_addresses(text: &str) -> bool {
 }
 
 /// Returns whether the column `label` of a table with these `columns` holds predictions, and not
-/// true labels: those of a classifier, of a detector in CSV, or a server's answers.
+/// true labels. A classifier, a detector in CSV and a prompt all write such a column.
 pub(super) fn has_predictions(columns: &[impl AsRef<str>]) -> bool {
     let columns = Vec::from_iter(columns.iter().map(AsRef::as_ref));
     let position = |name: &str| columns.iter().position(|column| *column == name);

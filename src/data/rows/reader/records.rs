@@ -137,7 +137,7 @@ impl Header {
     }
 }
 
-/// Reads CSV. The first of `positions` is that of the column `file`.
+/// Reads CSV. `positions` begins with the position of the column `file`.
 fn csv_records(file: &TableFile, positions: Vec<usize>) -> Records {
     let mut reader = csv::Reader::from_reader(file.text().take(0));
     let mut record = csv::StringRecord::new();

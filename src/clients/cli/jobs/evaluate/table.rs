@@ -155,7 +155,7 @@ impl TableRows {
             _ if recorded.is_mixed => Some(Obstacle::OtherModel),
             Err(TableModelError::Mixed { .. }) => Some(Obstacle::OtherModel),
             Err(_) if recorded.has_earlier_models => Some(Obstacle::OtherModel),
-            // The rows of vanished inputs match no image of the dataset, and so do not count.
+            // The rows of vanished inputs match no image of the dataset, so they do not count.
             _ => recorded.vanished.filter(|_| self.dataset.is_none()).map(Obstacle::Vanished),
         }
     }

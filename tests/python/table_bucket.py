@@ -19,6 +19,7 @@ class TableBucket(CountingBucket):
         self.refusals = 0
         # AWS denies a missing object to a user who may list only some prefixes.
         self.denies_missing_objects = False
+        self.ignores_conditions = False
 
     def parts(self):
         return sorted(filter(is_part, list(self.objects)))
@@ -59,7 +60,8 @@ class TableHandler(Handler):
                 content = self.server.objects.get(unquote(source).removeprefix("/images/"))
             if content is None:
                 return self.reply(404, b"<Error><Code>NoSuchKey</Code></Error>")
-            if self.headers["If-None-Match"] and self.key() in self.server.objects:
+            is_conditional = self.headers["If-None-Match"] and not self.server.ignores_conditions
+            if is_conditional and self.key() in self.server.objects:
                 return self.reply(412, b"<Error><Code>PreconditionFailed</Code></Error>")
             self.server.objects[self.key()] = content
         return self.reply(200, b"<CopyObjectResult/>" if source else b"", etag(content))

@@ -227,7 +227,7 @@ def test_images_in_memory_must_keep_their_order(capfd):
         warnings.simplefilter("error")
         assert dlc.evaluate(table.slice(2), corrected)["correct"] == 8
     assert "newer" not in capfd.readouterr().err
-    with pytest.warns(dlc.DlcWarning, match="in this order"):
+    with pytest.raises(dlc.InvalidInputError, match="in this order"):
         dlc.evaluate(table, frame.take([1, 0, *range(2, 12)]))
     with pytest.warns(dlc.DlcWarning, match="in this order"):
         dlc.evaluate(table.to_pandas(), frame)

@@ -111,6 +111,13 @@ def test_a_throttled_writer_keeps_its_lease_and_the_staged_part(bucket):
     assert [part.split("-")[2] for part in bucket.parts()] == ["00000"]
 
 
+def test_a_store_that_ignores_conditions_gets_no_table(bucket):
+    bucket.ignores_conditions = True
+    with pytest.raises(dlc.DlcError, match="ignores If-None-Match"):
+        dlc.infer("colors.onnx", "photos", out=IN_BUCKET)
+    assert not [key for key in bucket.objects if key.startswith("table/")]
+
+
 def test_a_table_needs_no_permission_to_list_the_whole_bucket(bucket):
     bucket.denies_missing_objects = True
     assert run(out=IN_BUCKET)[0] == 3

@@ -34,11 +34,11 @@ pub struct Validation {
     /// `suspects` and `other_mistakes`.
     pub evaluation: Evaluation,
     pub(crate) has_test_split: bool,
-    /// The number of test images that do not count, because they are copies of training images.
+    /// Whether the images of each class are copies of each other, so that the metrics are those of
+    /// training images.
+    pub(crate) has_only_copies: bool,
+    /// The number of held-out images that do not count, because they are copies of training images.
     pub(crate) omitted_copies: u64,
-    /// The number of evaluated images whose head was trained on a copy of them. That happens only
-    /// if all images of a class are copies of each other.
-    pub(crate) leaked: u64,
     /// The images that have a copy with another label. The copies of an image follow each other.
     pub conflicts: Vec<Conflict>,
     /// The other images of all splits whose labels are probably wrong, most confident prediction
@@ -58,8 +58,20 @@ pub struct Conflict {
 }
 
 impl Validation {
+    /// Returns how many images were held out, and how many of those have got their right label.
+    pub fn held_out(&self) -> [u64; 2] {
+        let counts = [self.evaluation.labelled(), self.evaluation.correct()];
+        if self.has_only_copies { [0; 2] } else { counts }
+    }
+
     /// Formats the accuracy, and says on which images it was measured.
     pub fn describe_accuracy(&self) -> String {
+        if self.has_only_copies {
+            let accuracy = self.evaluation.describe_accuracy("training image");
+            return format!(
+                "{accuracy}. None was held out, because each class has copies of one image"
+            );
+        }
         if self.has_test_split {
             return self.evaluation.describe_accuracy("held-out image");
         }
@@ -68,15 +80,9 @@ impl Validation {
 
     /// Says how copies of images affect the accuracy, if they do.
     pub fn warning(&self) -> Option<String> {
-        if self.leaked == 0 {
-            let copies = counted(self.omitted_copies, "test image");
-            let remark = format!("Not counted: {copies} with a copy among the training images.");
-            return (self.omitted_copies > 0).then_some(remark);
-        }
-        Some(format!(
-            "The accuracy may be too high, because the training images include copies of {}.",
-            counted(self.leaked, "evaluated image")
-        ))
+        let copies = counted(self.omitted_copies, "held-out image");
+        let remark = format!("Not counted: {copies} with a copy among the training images.");
+        (self.omitted_copies > 0).then_some(remark)
     }
 }
 
@@ -87,14 +93,18 @@ impl Validation {
 pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
     let originals = copies::find_originals(&examples.images);
     let mut given = Fold::given(examples);
-    let omitted_copies = given.remove_leaks(&originals);
+    let mut omitted_copies = given.remove_leaks(&originals);
     let has_test_split = !given.held_out.is_empty();
-    let folds = folds(examples, &given.training, &originals);
-    let leaked = if has_test_split {
-        0
-    } else {
-        folds.iter().map(|fold| fold.clone().remove_leaks(&originals)).sum()
-    };
+    let mut folds = folds(examples, &given.training, &originals);
+    // A fold has leaks only if all images of a class are copies of each other.
+    let mut without_leaks = folds.clone();
+    let leaks: u64 = without_leaks.iter_mut().map(|fold| fold.remove_leaks(&originals)).sum();
+    without_leaks.retain(|fold| !fold.held_out.is_empty());
+    let has_only_copies = !has_test_split && without_leaks.is_empty();
+    if !has_test_split && !has_only_copies {
+        omitted_copies += leaks;
+        folds = without_leaks;
+    }
     let mut cross_validation = evaluate(examples, folds)?;
     let mut suspects = take_suspects(&mut cross_validation);
     let mut other_mistakes = std::mem::take(&mut cross_validation.mistakes);
@@ -115,8 +125,8 @@ pub fn validate(examples: &Examples) -> Result<Validation, EvaluationError> {
     Ok(Validation {
         evaluation,
         has_test_split,
+        has_only_copies,
         omitted_copies,
-        leaked,
         conflicts,
         suspects,
         other_mistakes,
@@ -303,13 +313,26 @@ mod tests {
     }
 
     #[test]
-    fn copies_that_cannot_be_held_out_together_get_a_warning() {
+    fn copies_that_cannot_be_held_out_together_do_not_count() {
         let in_test_split = validate_copies(20, &["train", "test"]);
-        assert!(in_test_split.warning().unwrap().contains("Not counted: 40 test images"));
+        assert!(in_test_split.warning().unwrap().contains("Not counted: 40 held-out images"));
         assert!(in_test_split.evaluation.accuracy() < 0.7);
-        let one_image_per_class = validate_copies(1, &["train"; 5]);
-        assert_eq!(one_image_per_class.leaked, 10);
-        assert_eq!(one_image_per_class.evaluation.accuracy(), 1.0);
+        let example = |(number, (truth, value)): (usize, &(&str, f32))| Example {
+            file: number.to_string(),
+            truth: truth.to_string(),
+            embedding: vec![1.0, *value],
+        };
+        let validate_values = |values: &[(&str, f32)]| {
+            let images = values.iter().enumerate().map(example).collect();
+            validate(&Examples::new("pets", images, &Default::default()).unwrap()).unwrap()
+        };
+        let mut values = [[("cat", 1.0); 5], [("dog", -1.0); 5]].concat();
+        let only_copies = validate_values(&values);
+        assert_eq!(only_copies.held_out(), [0, 0]);
+        assert!(only_copies.describe_accuracy().contains("10 of 10 training images"));
+        values.push(("dog", -2.0));
+        let validation = validate_values(&values);
+        assert_eq!([validation.evaluation.labelled(), validation.omitted_copies], [6, 5]);
     }
 
     #[test]

@@ -201,10 +201,11 @@ fn fit(
         notice(&warning);
     }
     let head = linear_probe::fit(examples);
+    let [held_out, correct] = validation.held_out();
     let training = Training {
         datasets: source.addresses,
-        held_out: validation.evaluation.labelled(),
-        correct: validation.evaluation.correct(),
+        held_out,
+        correct,
         time_ms: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
     };
     let labels = examples.classes.clone();
@@ -375,7 +376,8 @@ fn confirm_replacement(
     }
 }
 
-fn validation_json(Validation { evaluation, conflicts, suspects, .. }: &Validation) -> Value {
+fn validation_json(validation: &Validation) -> Value {
+    let Validation { evaluation, conflicts, suspects, .. } = validation;
     let conflicts = conflicts.iter().map(|copy| json!({ "file": copy.file, "truth": copy.truth }));
     let classes = evaluation.classes.iter().map(|class| {
         let mut json = class_json(class);
@@ -385,6 +387,7 @@ fn validation_json(Validation { evaluation, conflicts, suspects, .. }: &Validati
     });
     json!({
         "accuracy": evaluation.accuracy(),
+        "held_out": validation.held_out()[0],
         "classes": classes.collect::<Value>(),
         "conflicts": conflicts.collect::<Value>(),
         "doubtful": suspects.iter().map(mistake_json).collect::<Value>(),
@@ -406,7 +409,7 @@ enum TableError {
     )]
     NoLabels(String),
     #[error(
-        "--dataset gives a table of embeddings its labels, but {0} is no such table: remove it"
+        "--dataset gives a table of embeddings its labels, but {0} is no such table: omit --dataset"
     )]
     NeedlessDataset(String),
 }

@@ -104,13 +104,15 @@ fn account_for_training(
 ) -> Result<Score, NoScore> {
     match Overlap::find(training, addresses) {
         Overlap::None => Ok(score),
-        Overlap::Partial => Err(NoScore::Unrepresentative(Obstacle::TrainingImages)),
-        Overlap::Same => Ok(Score {
+        Overlap::Same if training.held_out > 0 => Ok(Score {
             correct: training.correct,
             labelled: training.held_out,
             has_unknown_classes: false,
             is_of_training: true,
         }),
+        Overlap::Same | Overlap::Partial => {
+            Err(NoScore::Unrepresentative(Obstacle::TrainingImages))
+        }
     }
 }
 

@@ -76,8 +76,8 @@ mod tests {
             let validation = Validation {
                 evaluation: Evaluator::new(0).finish(),
                 has_test_split: false,
+                has_only_copies: false,
                 omitted_copies: 0,
-                leaked: 0,
                 conflicts: Vec::new(),
                 suspects: vec![suspect.clone(); count],
                 other_mistakes: Vec::new(),

@@ -59,14 +59,14 @@ def evaluate(
         arguments = ["evaluate", name, *path_arguments(annotations=annotations, report=report)]
         stdin = None
         is_matched_by_position = False
-        is_in_order = True
+        is_confirmed = True
         if dataset is not None:
             options: Options = {"column": column} if column else {}
             inputs = _inputs.prepare(dataset, options, scratch, returns_rows=False)
             arguments += [f"--dataset={inputs.argument}", *to_arguments(inputs.options, scratch)]
             is_matched_by_position = inputs.is_temporary
             if is_matched_by_position:
-                is_in_order = _confirms_order(name, inputs)
+                is_confirmed = _confirm_order(name, inputs)
                 _backdate(Path(inputs.argument))
             if inputs.list_file:
                 stdin = stack.enter_context(inputs.list_file.open("rb"))
@@ -76,28 +76,35 @@ def evaluate(
     # If some images are gone, the others have probably moved, and would get other images' rows.
     if is_matched_by_position and evaluation["unmatched"]:
         raise InvalidInputError(f"the table has rows beyond the end of `dataset`. {_BY_POSITION}")
-    if not is_in_order:
+    if not is_confirmed:
         text = (
-            "the table does not confirm that it was computed from these images in this order, "
+            "the table does not record that it was computed from these images in this order, "
             f"and in another order the figures are wrong. {_BY_POSITION}"
         )
         warnings.warn(text, DlcWarning, stacklevel=2)
     return evaluation
 
 
-def _confirms_order(table: str, inputs: _inputs.Dataset) -> bool:
+def _confirm_order(table: str, inputs: _inputs.Dataset) -> bool:
     """Returns whether the file `table` records that it was computed from these images in memory.
 
-    A mismatch proves nothing, because Pillow encodes an image differently once it is loaded.
+    Raises:
+        InvalidInputError: It records other images.
     """
     import pyarrow as pa
     import pyarrow.parquet as pq
 
     try:
-        return os.path.isfile(table) and inputs.has_images_of(pq.read_schema(table))
+        has_images = inputs.has_images_of(pq.read_schema(table)) if os.path.isfile(table) else None
     except (OSError, ValueError, pa.ArrowException):
         # Only Parquet has metadata, and the command reports a damaged file.
         return False
+    if has_images is False:
+        raise InvalidInputError(
+            f"the table was not computed from these images in this order. {_BY_POSITION}. An image "
+            "of Pillow also differs once it has been loaded, so open it again"
+        )
+    return bool(has_images)
 
 
 def _backdate(directory: Path) -> None:

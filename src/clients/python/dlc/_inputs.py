@@ -94,9 +94,11 @@ class Dataset(NamedTuple):
                 "omit `out`, or write the images to a Parquet file and pass its path"
             )
 
-    def has_images_of(self, schema: pa.Schema) -> bool:
-        """Returns whether the table with this `schema` records these images, in this order."""
-        recorded = (schema.metadata or {}).get(_IMAGES_KEY, b"0")
+    def has_images_of(self, schema: pa.Schema) -> bool | None:
+        """Returns whether a table records these images in this order, or `None` if it has none."""
+        recorded = (schema.metadata or {}).get(_IMAGES_KEY)
+        if recorded is None:
+            return None
         # With `limit`, the table has only the first images.
         count = int(recorded.partition(b":")[0])
         return count > 0 and _fingerprint(self.checksums[:count]) == recorded

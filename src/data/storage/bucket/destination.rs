@@ -14,6 +14,8 @@ use crate::s3::{Client, Download, ListedObject, Pagination, S3Error};
 /// How many requests a writer may have in progress. At a latency of 30 ms, this stays below the
 /// 5,500 reads per second that S3 allows for one prefix.
 const CONCURRENCY: usize = 128;
+const IGNORES_CONDITION: &str = "the store ignores If-None-Match, so two jobs could write the table \
+     at once: update the store, or write to a directory and copy it";
 
 #[derive(Clone)]
 pub(crate) struct BucketDestination(Prefix);
@@ -74,7 +76,14 @@ impl Storage for BucketDestination {
     }
 
     fn create(&self, file: DestinationFile, content: &[u8]) -> Result<(), StorageError> {
-        self.0.client.create(self.0.bucket(), &self.key(file), content).map_err(of_s3)
+        let put = || self.0.client.create(self.0.bucket(), &self.key(file), content);
+        put().map_err(of_s3)?;
+        // Some stores ignore the condition without an error, and would give a table two writers.
+        if matches!(file, DestinationFile::TableLease(_)) && put().is_ok() {
+            self.delete(file)?;
+            return Err(StorageError::Unusable(IGNORES_CONDITION.into()));
+        }
+        Ok(())
     }
 
     fn rename(&self, from: DestinationFile, to: DestinationFile) -> Result<(), StorageError> {

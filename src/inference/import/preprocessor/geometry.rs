@@ -5,7 +5,7 @@ use dlc_model::manifest::Filter;
 use dlc_model::onnx::OwnResize;
 
 use super::layout::{GraphSides, Layout};
-use super::settings::{PreprocessingError, Settings};
+use super::settings::{PreprocessingError, ROUNDING_KEY, Settings};
 use super::{Evidence, InputError, Sourced, unanimous, with_class, without_class};
 use crate::conflict::{Conflict, GRAPH, Source};
 
@@ -125,7 +125,7 @@ fn derive(settings: &Settings, graph: GraphSides) -> Result<Layout, Preprocessin
         Some(class) => with_class::layout(settings, class, sides)?,
         None => without_class::layout(settings, sides)?,
     };
-    if settings.is_processor_file() {
+    if settings.is_processor_file() && !settings.flag(ROUNDING_KEY, false)? {
         layout = layout.rounding_down();
     }
     if let Some(sides) = pad_size {

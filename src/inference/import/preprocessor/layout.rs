@@ -133,6 +133,11 @@ impl Layout {
         self
     }
 
+    /// Returns whether [`Layout::rounding_down`] would change nothing.
+    pub(super) fn rounds_down(&self) -> bool {
+        self.clone().rounding_down().input == self.input
+    }
+
     /// Switches to fitting the whole image into the tensor, on gray.
     pub(super) fn letterboxed(mut self) -> Layout {
         self.input.fit = Fit::Letterbox;

@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 use super::colors::Colors;
 use super::geometry::{FILTER_KEYS, SIZE_KEYS};
 use super::layout::Layout;
+use super::settings::ROUNDING_KEY;
 use super::values::{ORDER_KEY, VALUE_KEYS};
 use super::without_class::DEFAULT_CROP_FRACTION;
 use super::{Evidence, Sourced};
@@ -58,6 +59,9 @@ fn add_geometry(file: &mut Map<String, Value>, evidence: &Evidence, layout: &Lay
     }
     if layout.cuts_margin() {
         file.insert("crop_pct".into(), DEFAULT_CROP_FRACTION.into());
+    }
+    if !layout.rounds_down() {
+        file.insert(ROUNDING_KEY.into(), true.into());
     }
 }
 

@@ -29,6 +29,8 @@ const COMMON_KEYS: [&str; 13] = [
     "do_pad",
     "pad_size",
 ];
+/// dlc's own setting, for a crop whose margin is rounded as in torchvision.
+pub(super) const ROUNDING_KEY: &str = "torchvision_crop";
 /// The further settings that are allowed in a configuration that names no image processor class.
 const CLASSLESS_KEYS: [&str; 8] = [
     "input_size",
@@ -137,7 +139,7 @@ impl<'a> Settings<'a> {
 
     fn check_names(&self) -> Result<(), PreprocessingError> {
         let own_keys = self.class.map_or(&CLASSLESS_KEYS[..], |class| class.family.settings());
-        let choices = [&COMMON_KEYS, own_keys].concat();
+        let choices = [&COMMON_KEYS, own_keys, &[ROUNDING_KEY]].concat();
         let Some(entries) = self.values.as_object() else { return Ok(()) };
         let is_clip = self.class.is_some_and(|class| class.name == "CLIP");
         for (key, value) in entries {

@@ -28,6 +28,18 @@ fn assert_close(actual: &[f32], expected: [f32; 3]) {
 }
 
 #[test]
+fn the_proposed_file_gives_exactly_the_guess() {
+    let rectangle = [None, Some(3), Some(64), Some(48)];
+    for graph in [DYNAMIC, fixed(288), fixed(31), rectangle, [None, Some(1), Some(28), Some(28)]] {
+        let guessed = resolve_stated(&[], &graph).unwrap();
+        let stated = resolve(&guessed.guess.unwrap(), graph).unwrap();
+        assert_eq!(stated.guess, None);
+        assert_eq!(stated.input, guessed.input);
+        assert_eq!((stated.mean, stated.std), (guessed.mean, guessed.std));
+    }
+}
+
+#[test]
 fn resizing_without_a_class_follows_the_settings() {
     let square = |side| json!({"height": side, "width": side});
     for (settings, graph, side, resize) in [

@@ -98,6 +98,8 @@ fn a_download_survives_faults_and_requests_no_byte_twice() {
     for (faults, expected) in [
         (&[Status("503 Down"), throttled, Cut(10), Cut(5)][..], &[0, 0, 0, 10, 15][..]),
         (&[Cut(10), IgnoredRange], &[0, 10]),
+        // The hub's own header counts.
+        (&[Status("429 No\r\nRateLimit: \"resolvers\";r=0;t=1\r\nRetry-After: 9999")], &[0, 0]),
         // Progress renews the retries.
         (&[Cut(1); 7], &[0, 1, 2, 3, 4, 5, 6, 7]),
     ] {
@@ -106,6 +108,22 @@ fn a_download_survives_faults_and_requests_no_byte_twice() {
         let output = infer(home.path(), &hub, "some/bars:model.onnx");
         assert!(output.status.success(), "{output:?}");
         assert_eq!(Vec::from_iter(offsets.try_iter()), expected);
+    }
+}
+
+#[test]
+fn a_refusal_has_the_reason_of_the_hub() {
+    for (status, expected) in [
+        ("401 No\r\nX-Error-Message: It has expired", "refuses your token (It has expired)"),
+        ("402 No\r\nX-Error-Message: No allowance", "(No allowance): check your account"),
+        ("401 No\r\nX-Error-Code: RepoNotFound\r\nX-Error-Message: Invalid", "does not exist"),
+    ] {
+        let home = tempfile::tempdir().unwrap();
+        fs::create_dir_all(home.path().join(".cache/huggingface")).unwrap();
+        fs::write(home.path().join(".cache/huggingface/token"), "hf_test").unwrap();
+        let (hub, _) = serve(&[Fault::Status(status)]);
+        let message = text(&infer(home.path(), &hub, "some/bars:model.onnx").stderr);
+        assert!(message.contains(expected), "{message}");
     }
 }
 

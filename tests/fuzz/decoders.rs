@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dlc_cli::command;
 use dlc_daemon::Journal;
-use dlc_datasets::Labels;
+use dlc_datasets::{LABELS_FILE, Labels};
 use dlc_messages::client::{ConnectionRequest, Reply, Request};
 use dlc_messages::log::LogCommand;
 use dlc_messages::membership::{MembershipReply, MembershipRequest};
@@ -19,10 +19,12 @@ use dlc_messages::{Frame, PROTOCOL_VERSION, decode_datagram, read_frame, write_m
 use dlc_model::manifest::Manifest;
 use dlc_model::onnx;
 use dlc_node::state::ReplicatedState;
+use dlc_storage::MemoryFile;
 use dlc_transport::secure::{Channel, DatagramSessions, Key, Keyring};
 use dlc_types::encoding::stored::Stored as _;
 use dlc_types::outcome::{Outcome, RowBytes};
 use dlc_types::row::Row;
+use dlc_types::source::listing::RelativePath;
 use dlc_types::{Rng, Time, decode, encode};
 use image::{DynamicImage, ImageFormat};
 use test_support::bombs;
@@ -106,7 +108,7 @@ pub const DECODERS: [Decoder; 17] = [
     Decoder {
         seeds: || vec![b"file,label\na.png,cat\n./b.png,\"a dog\"\n".into()],
         bombs: shard_bombs::lists,
-        ..Decoder::new("labels", |bytes| drop(Labels::parse(bytes)), 32 * MIB)
+        ..Decoder::new("labels", load_labels, 64 * MIB)
     },
     Decoder {
         seeds: shards::archive_seeds,
@@ -280,4 +282,9 @@ fn image_seeds() -> Vec<Vec<u8>> {
     let all = [&color, &gray].into_iter().flat_map(|image| formats.map(|format| (image, format)));
     let jpeg_tiff = include_bytes!("../../data/fixtures/jpeg_ycbcr.tif").to_vec();
     all.chain([(&color, ImageFormat::Gif)]).map(encode).chain([jpeg_tiff]).collect()
+}
+
+fn load_labels(bytes: &[u8]) {
+    let name = RelativePath(LABELS_FILE.as_bytes().into());
+    drop(Labels::load(Arc::new(MemoryFile::new("/".into(), name, Arc::new(bytes.into())))));
 }

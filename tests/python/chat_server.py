@@ -7,6 +7,7 @@ number that this colour stands for.
 import base64
 import io
 import json
+import re
 import threading
 import time
 from dataclasses import dataclass
@@ -49,6 +50,7 @@ class Call:
     image: Image.Image
     # `None` for dlc's test image.
     number: int | None
+    path: str
 
 
 class ChatServer(ThreadingHTTPServer):
@@ -111,7 +113,8 @@ class Handler(BaseHTTPRequestHandler):
         image = Image.open(io.BytesIO(base64.b64decode(part["image_url"]["url"].split(",")[1])))
         centre = image.convert("RGB").getpixel((image.width // 2, image.height // 2))
         number = int("".join(f"{round(value / 17):x}" for value in centre), 16)
-        return Call(text, body, dict(self.headers), image, number if number < NUMBERS else None)
+        known = number if number < NUMBERS else None
+        return Call(text, body, dict(self.headers), image, known, self.path)
 
     def do_POST(self):
         try:
@@ -119,7 +122,7 @@ class Handler(BaseHTTPRequestHandler):
         except OSError:
             self.respond(*error(400, "the image is invalid"))
             return
-        is_known = self.path == "/v1/chat/completions"
+        is_known = re.fullmatch(r"/v1(/deployments/\w+)?/chat/completions(\?.*)?", self.path)
         response = self.server.serve(call) if is_known else error(404, "no such route")
         if response is None:
             self.close_connection = True

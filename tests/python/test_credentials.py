@@ -4,6 +4,7 @@ import http.server
 import shutil
 import ssl
 import subprocess
+import sys
 import threading
 from contextlib import contextmanager
 from pathlib import Path
@@ -32,15 +33,33 @@ def serve(tls=None):
         server.shutdown()
 
 
-@pytest.mark.parametrize("variable, sent", [("", "saved"), ("own", "own")])
-def test_the_hub_gets_the_variable_or_else_the_saved_token(variable, sent, monkeypatch):
-    Path("token").write_text("saved\n")
-    monkeypatch.setenv("HF_HOME", str(Path.cwd()))
-    monkeypatch.setenv("HF_TOKEN", variable)
+LIBRARYS_HEADER = """from huggingface_hub.utils import build_hf_headers
+print(build_hf_headers().get("authorization"))"""
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {},
+        {"HF_TOKEN": "own"},
+        {"HF_TOKEN": "", "HUGGING_FACE_HUB_TOKEN": "older"},
+        {"HF_TOKEN": "own", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "on"},
+        {"HF_HOME": "nowhere", "HF_TOKEN_PATH": "$HOME/hf/token"},
+        {"HF_TOKEN": "own", "HF_PROFILE": "work"},
+    ],
+)
+def test_the_hub_gets_the_token_that_its_library_would_send(variables, monkeypatch):
+    home = Path.home() / "hf"
+    home.mkdir(parents=True)
+    (home / "token").write_text("saved\n")
+    (home / "stored_tokens").write_text("[oauth-work]\nhf_token = of-profile\n")
+    for name, value in ({"HF_HOME": "~/hf"} | variables).items():
+        monkeypatch.setenv(name, value)
+    sent = subprocess.check_output([sys.executable, "-c", LIBRARYS_HEADER], text=True).strip()
     with serve() as hub, pytest.raises(dlc.DlcError):
         monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{hub.server_port}")
         dlc.infer("owner/private", "photos")
-    assert set(hub.authorizations) == {f"Bearer {sent}"}
+    assert set(map(str, hub.authorizations)) == {sent}
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is missing")

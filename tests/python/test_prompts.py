@@ -76,7 +76,8 @@ def test_each_image_is_paid_once_and_a_table_is_continued_only_with_the_same_req
         assert len(other.calls) == 40
     check_rows(40)
     table = pq.read_table("rows")
-    assert table.column_names == ["file", "text", "input_tokens", "output_tokens", "error"]
+    counts = ["input_tokens", "output_tokens", "sent_width", "sent_height"]
+    assert table.column_names == ["file", "text", *counts, "error"]
     assert set(table["input_tokens"].to_pylist()) == {INPUT_TOKENS}
 
 
@@ -111,7 +112,7 @@ def test_the_server_gets_the_request_as_written_and_sees_what_a_person_sees(serv
     assert "<b>x</b>" not in page
 
     finish(start(server, "--schema", "schema.json", out="rows.csv"))
-    assert Path("rows.csv").read_text().splitlines()[1] == "1.jpg,true,<b>x</b>,100,7,"
+    assert Path("rows.csv").read_text().splitlines()[1] == "1.jpg,true,<b>x</b>,100,7,720,1440,"
 
 
 def test_only_a_complete_answer_is_a_result_and_a_bad_one_is_requested_once_more(server):
@@ -244,16 +245,18 @@ def test_a_pydantic_class_gives_typed_columns(server):
 
     class Receipt(pydantic.BaseModel):
         items: list[Item]
+        dearest: Item = pydantic.Field(description="This puts a keyword beside `$ref`.")
         is_paid: bool = False
 
     answer = {"items": [{"name": "tea", "price": None}], "is_paid": True}
-    server.reply = lambda call: completion(json.dumps(answer))
+    server.reply = lambda call: completion(json.dumps(answer | {"dearest": answer["items"][0]}))
     images = [Image.new("RGB", (8, 8))] * 2
     table = dlc.infer("vlm", images, endpoint=server.url, prompt="Read.", schema=Receipt)
     assert table.select(["items", "is_paid"]).to_pylist() == [answer] * 2
     item = pa.struct({"name": pa.string(), "price": pa.float64()})
     assert table.schema.field("items").type.value_type == item
     assert table["output_tokens"].to_pylist() == [OUTPUT_TOKENS] * 2
+    assert server.calls[0].body["response_format"]["json_schema"]["strict"]
 
 
 def test_an_answer_is_checked_although_the_schema_is_lax_or_old(server):
@@ -291,6 +294,49 @@ def test_what_dlc_cannot_do_is_refused_before_any_call(server):
     server.url = server.url.replace("//", f"//user:{KEY}@")
     assert KEY not in finish(start(server), 2)
     assert not server.calls
+
+
+@pytest.mark.parametrize(
+    "colour, is_strict",
+    [
+        ({"$ref": "#/$defs/Code"}, True),
+        ({"anyOf": [{"$ref": "#/$defs/Code"}], "description": "Its code."}, True),
+        ({"$ref": "#/$defs/Code", "description": "Its code."}, False),
+        ({"oneOf": [{"type": "string"}, {"type": "null"}]}, False),
+        ({"allOf": [{"type": "string"}]}, False),
+    ],
+)
+def test_only_a_schema_that_strict_mode_takes_is_sent_as_strict(server, colour, is_strict):
+    schema = {"properties": {"colour": colour}, "required": ["colour"]}
+    schema |= {"additionalProperties": False, "$defs": {"Code": {"type": "string"}}}
+    server.reply = lambda call: completion('{"colour": "red"}')
+    dlc.infer("vlm", [Image.new("RGB", (8, 8))], endpoint=server.url, prompt="?", schema=schema)
+    assert server.calls[0].body["response_format"]["json_schema"]["strict"] == is_strict
+
+
+@pytest.mark.parametrize("out", ["rows/", "rows.parquet"])
+def test_the_row_of_an_invalid_answer_keeps_all_of_it_and_its_tokens(server, out):
+    write_images("scans", 2)
+    Path("schema.json").write_text('{"properties": {"n": {"type": "integer"}}}')
+    invalid = '{"note": "' + "long " * 2_000 + '",\n "n": 1,}'
+    server.reply = lambda call: completion(invalid if call.number else '{"n": 0}')
+    assert len(finish(start(server, "--schema", "schema.json", out=out), 3)) < 2_000
+    row = read_rows(out)[1]
+    assert row["error"].endswith(invalid) and "line 2 column 9" in row["error"]
+    assert (row["n"], row["output_tokens"], row["sent_width"]) == (None, OUTPUT_TOKENS, 64)
+
+
+def test_azure_gets_its_version_and_its_key_and_a_plain_port_ends_a_job(server, monkeypatch):
+    write_images("scans", 1)
+    monkeypatch.setenv("DLC_ENDPOINT_KEY", KEY)
+    plain = server.url
+    server.url += "/deployments/vlm/chat/completions?api-version=2024-10-21"
+    finish(start(server))
+    [call] = server.calls
+    assert call.path == "/v1/deployments/vlm/chat/completions?api-version=2024-10-21"
+    assert call.headers["api-key"] == KEY
+    server.url = plain.replace("http:", "https:")
+    assert "begin its URL with http://" in finish(start(server, out="other/"), 1)
 
 
 def test_a_fault_of_the_server_makes_no_error_row(server):
@@ -382,6 +428,20 @@ def test_a_rerun_waits_for_the_node_of_a_killed_command_which_stores_its_answers
     finish(rerun)
     check_rows(8)
     assert len(server.paid) == 8
+
+
+def test_a_rerun_does_not_wait_for_the_lease_of_a_dead_node(server):
+    write_images("scans", 8)
+    may_answer = threading.Event()
+    server.reply = lambda call: may_answer.wait(TIMEOUT_SECONDS) and completion(str(call.number))
+    with start(server) as killed:
+        wait_until(lambda: server.in_flight == 8)
+        nodes = psutil.Process(killed.pid).children(recursive=True)
+        for process in [*nodes, killed]:
+            process.kill()
+    may_answer.set()
+    assert "lease" not in finish(start(server))
+    check_rows(8)
 
 
 def test_a_second_ctrl_c_ends_at_once(server):

@@ -168,23 +168,27 @@ def test_an_empty_dataset_fails_and_prunes_nothing():
     assert numbers() == [1]
 
 
-def test_libraries_read_exactly_the_rows_of_a_pruned_table(tmp_path):
+@pytest.mark.parametrize("has_several_parts", [False, True])
+def test_libraries_read_exactly_the_rows_of_a_table(tmp_path, has_several_parts):
     import datasets
     import duckdb
     import pandas
     import polars
 
     write_images("images", 1, 2, 3, 4)
-    run("images")
+    if has_several_parts:
+        run("images")
     Path("images/0.png").unlink()
     Path("images/1.png").write_bytes(png(5) + b"longer")
-    assert run("images", "--prune")["removed"] == 1
+    assert run("images", "--prune")["removed"] == has_several_parts
+    assert (len(list(Path("table").glob("*.parquet"))) > 1) == has_several_parts
     cache = str(tmp_path / "cache")
+    loaded = datasets.load_dataset("parquet", data_files="table/*.parquet", cache_dir=cache)
     frames = {
         "pandas": pandas.read_parquet("table/"),
         "Polars": polars.read_parquet("table/*.parquet").to_pandas(),
-        "DuckDB": duckdb.sql("select * from read_parquet('table/')").df(),
-        "datasets": datasets.load_dataset("table", split="train", cache_dir=cache).to_pandas(),
+        "DuckDB": duckdb.sql("select * from 'table/*.parquet'").df(),
+        "datasets": loaded["train"].to_pandas(),
     }
     for library, frame in frames.items():
         rows = sorted((row.file, round(row.embedding[0])) for row in frame.itertuples())

@@ -1,10 +1,12 @@
 """TIFF files in random layouts, compared with the arrays that tifffile has written into them."""
 
+import io
 from pathlib import Path
 
 import numpy as np
 import onnx
 import tifffile
+from PIL import Image, ImageDraw, TiffImagePlugin
 
 import dlc
 
@@ -91,3 +93,29 @@ def test_floats_beyond_white_are_refused():
     usual, scaled = decode(["1.tif", "255.tif"])
     assert np.allclose(usual["y"], 1)
     assert "floats far above 1" in scaled["error"]
+
+
+def encode_lzw(tile):
+    """Returns the pixels of `tile` as libtiff compresses them."""
+    file = io.BytesIO()
+    Image.fromarray(tile).save(file, "TIFF", compression="tiff_lzw", strip_size=tile.nbytes)
+    tags = Image.open(file).tag_v2
+    [offset], [length] = tags[TiffImagePlugin.STRIPOFFSETS], tags[TiffImagePlugin.STRIPBYTECOUNTS]
+    return file.getvalue()[offset : offset + length]
+
+
+def test_drawings_in_tiles_with_lzw_are_complete():
+    random = np.random.default_rng(0)
+    for number in range(20):
+        drawing = Image.new("RGB", (512, 256), "white")
+        for x, y in random.integers(0, 400, (6, 2)).tolist():
+            ImageDraw.Draw(drawing).ellipse([x, y, x + 90, y + 60], fill=(x % 256, y % 256, 0))
+        drawing.crop((0, 0, 400 + number, 256)).save(f"{number}.png")
+        tiles = map(encode_lzw, np.hsplit(np.asarray(drawing), 2))
+        layout = {"shape": (256, 400 + number, 3), "dtype": "uint8", "tile": (256, 256)}
+        # tifffile has no encoder of LZW, but takes encoded tiles.
+        tifffile.imwrite(f"{number}.tif", tiles, photometric="rgb", compression="zlib", **layout)
+        with tifffile.TiffFile(f"{number}.tif", mode="r+b") as file:
+            file.pages[0].tags["Compression"].overwrite(tifffile.COMPRESSION.LZW)
+    rows = [decode([f"{number}.{kind}" for number in range(20)]) for kind in ["tif", "png"]]
+    assert [row | {"file": ""} for row in rows[0]] == [row | {"file": ""} for row in rows[1]]

@@ -151,11 +151,14 @@ pub fn origin(url: &Uri) -> String {
     format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
 }
 
-/// Reads `Retry-After`. A date is compared with the server's `Date` header, because the clocks may
-/// differ.
+/// Reads OpenAI's `retry-after-ms`, or else `Retry-After`. A date is compared with the server's
+/// `Date` header, because the clocks may differ.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = |name| headers.get(name)?.to_str().ok();
     let date = |name| DateTimeParser::new().parse_timestamp(text(name)?).ok();
+    if let Some(Ok(milliseconds)) = text("retry-after-ms").map(str::parse::<f64>) {
+        return Duration::try_from_secs_f64(milliseconds / 1e3).ok();
+    }
     if let Ok(seconds) = text("retry-after")?.trim().parse() {
         return Duration::try_from_secs_f64(seconds).ok();
     }
@@ -171,6 +174,13 @@ pub fn certificate_error(error: &ureq::Error) -> Option<&CertificateError> {
         rustls::Error::InvalidCertificate(cause) => Some(cause),
         _ => None,
     }
+}
+
+/// Returns whether the server has answered a TLS handshake with something else, such as plain HTTP.
+pub fn lacks_tls(error: &ureq::Error) -> bool {
+    let ureq::Error::Io(error) = error else { return false };
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidMessage(_)))
 }
 
 /// Describes `error` without any text that could contain the request's URL, which may be secret.

@@ -72,6 +72,18 @@ pub fn install_root() -> PathBuf {
     root.unwrap_or(clone).into()
 }
 
+/// Returns the path in the variable `name`, with `~` and `$VARIABLE` expanded as `huggingface_hub`
+/// does. A file such as `.env` sets them without a shell.
+pub fn expanded_variable(name: &str) -> Option<PathBuf> {
+    let variable = |name: &str| std::env::var(name).ok();
+    let path = variable(name).filter(|path| !path.is_empty())?;
+    Some(
+        shellexpand::full_with_context_no_errors(&path, || variable("HOME"), variable)
+            .as_ref()
+            .into(),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{lchown, symlink};

@@ -6,17 +6,16 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::dirs::user_dir;
+use crate::dirs::{expanded_variable, user_dir};
 
 /// Environment variables that name a file with credentials.
-const FILE_VARIABLES: [&str; 7] = [
+const FILE_VARIABLES: [&str; 6] = [
     "AWS_CONFIG_FILE",
     "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
     "AWS_SHARED_CREDENTIALS_FILE",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
     "DLC_CLUSTER_KEY",
     "GOOGLE_APPLICATION_CREDENTIALS",
-    "HF_TOKEN_PATH",
 ];
 const IN_HOME: [&str; 3] = [".aws", ".netrc", ".ssh"];
 const HUGGING_FACE_FILES: [&str; 2] = ["token", "stored_tokens"];
@@ -43,9 +42,10 @@ pub fn paths() -> Vec<PathBuf> {
     if let Some(configuration) = user_dir("XDG_CONFIG_HOME", ".config") {
         paths.push(configuration.join("dlc/cluster.key"));
     }
+    paths.extend(expanded_variable("HF_TOKEN_PATH"));
     let usual_hub_home =
         user_dir("XDG_CACHE_HOME", ".cache").map(|cache| cache.join("huggingface"));
-    for hub_home in [variable("HF_HOME"), usual_hub_home].into_iter().flatten() {
+    for hub_home in [expanded_variable("HF_HOME"), usual_hub_home].into_iter().flatten() {
         paths.extend(HUGGING_FACE_FILES.map(|name| hub_home.join(name)));
     }
     paths.iter().flat_map(std::path::absolute).collect()

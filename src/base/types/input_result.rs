@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::outcome::{Outcome, RowBytes, limit_text};
+use crate::outcome::{Outcome, RowBytes, limit_answer, limit_text};
 
 /// The result of one attempt at an input.
 pub type InputResult = Result<RowBytes, InputFailure>;
@@ -23,6 +23,8 @@ pub enum InputFailure {
     /// The worker was not ready for the input, or is still reading it. The coordinator assigns the
     /// input again later, and holds this against nobody.
     Postponed(String),
+    /// As [`Outcome::BadAnswer`]. It stays on its node, which reports a short `Error`.
+    BadAnswer(String, RowBytes),
 }
 
 impl InputFailure {
@@ -33,8 +35,17 @@ impl InputFailure {
             | InputFailure::Undecodable(reason)
             | InputFailure::Unavailable(reason)
             | InputFailure::Unreadable(reason)
-            | InputFailure::Postponed(reason) => reason,
+            | InputFailure::Postponed(reason)
+            | InputFailure::BadAnswer(reason, _) => reason,
         }
+    }
+
+    /// Returns what the coordinator learns of this failure.
+    pub fn to_report(&self) -> InputFailure {
+        let InputFailure::BadAnswer(reason, _) = self else { return self.clone() };
+        let mut reason = reason.clone();
+        limit_text(&mut reason);
+        InputFailure::Error(reason)
     }
 }
 
@@ -53,6 +64,7 @@ pub fn limit_size(result: &mut InputResult) {
             | InputFailure::Unreadable(reason)
             | InputFailure::Postponed(reason),
         ) => limit_text(reason),
+        Err(InputFailure::BadAnswer(reason, _)) => limit_answer(reason),
     }
 }
 
@@ -62,6 +74,7 @@ impl From<Outcome> for InputResult {
             Outcome::Row(row) => Ok(row),
             Outcome::Error(reason) => Err(InputFailure::Error(reason)),
             Outcome::Undecodable(reason) => Err(InputFailure::Undecodable(reason)),
+            Outcome::BadAnswer { reason, values } => Err(InputFailure::BadAnswer(reason, values)),
             Outcome::Unread(reason) => Err(InputFailure::Unavailable(reason)),
         }
     }
@@ -73,6 +86,7 @@ impl From<InputFailure> for Outcome {
         match failure {
             InputFailure::Error(reason) => Outcome::Error(reason),
             InputFailure::Undecodable(reason) => Outcome::Undecodable(reason),
+            InputFailure::BadAnswer(reason, values) => Outcome::BadAnswer { reason, values },
             InputFailure::Unavailable(reason)
             | InputFailure::Unreadable(reason)
             | InputFailure::Postponed(reason) => Outcome::Unread(reason),

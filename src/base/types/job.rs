@@ -130,6 +130,10 @@ pub struct OutputSpec {
     /// The scale of JPEG files, unless [`OutputSpec::is_full_decode`] is set.
     #[serde(deserialize_with = "converted::<6, (), _, _>")]
     pub default_scale: DefaultScale,
+    /// Whether the rows of an endpoint have the size of the image that it has got. A table that was
+    /// begun without those columns continues without them.
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub has_sent_size: bool,
 }
 
 /// At which scale a large JPEG is decoded without `--full-decode`.

@@ -39,6 +39,14 @@ pub enum Outcome {
     /// The input is not an image that this [`DECODER_VERSION`] can decode. Unlike after an `Error`,
     /// a later run need not try again.
     Undecodable(String),
+    /// A server has given an answer that is no result. It may have cost money, so `reason` has all
+    /// of it.
+    BadAnswer {
+        /// What is wrong, and the answer.
+        reason: String,
+        /// The columns that an error row can have too, such as the tokens.
+        values: RowBytes,
+    },
 }
 
 impl Outcome {
@@ -49,9 +57,10 @@ impl Outcome {
     pub fn row(&self) -> Result<&RowBytes, &str> {
         match self {
             Outcome::Row(row) => Ok(row),
-            Outcome::Error(reason) | Outcome::Unread(reason) | Outcome::Undecodable(reason) => {
-                Err(reason)
-            }
+            Outcome::Error(reason)
+            | Outcome::Unread(reason)
+            | Outcome::Undecodable(reason)
+            | Outcome::BadAnswer { reason, .. } => Err(reason),
         }
     }
 
@@ -80,15 +89,25 @@ impl Outcome {
             Outcome::Error(reason) | Outcome::Unread(reason) | Outcome::Undecodable(reason) => {
                 limit_text(reason)
             }
+            Outcome::BadAnswer { reason, .. } => limit_answer(reason),
         }
     }
 }
 
 /// Truncates a `message` beyond [`TEXT_MAX`], and ends it with an ellipsis.
 pub(crate) fn limit_text(message: &mut String) {
+    truncate(message, TEXT_MAX);
+}
+
+/// Like [`limit_text`], for a message with a whole answer.
+pub(crate) fn limit_answer(message: &mut String) {
+    truncate(message, RESULT_BYTES_MAX / 2);
+}
+
+fn truncate(message: &mut String, bytes_max: usize) {
     const ELLIPSIS: &str = " [...]";
-    if message.len() > TEXT_MAX {
-        message.truncate(message.floor_char_boundary(TEXT_MAX - ELLIPSIS.len()));
+    if message.len() > bytes_max {
+        message.truncate(message.floor_char_boundary(bytes_max - ELLIPSIS.len()));
         message.push_str(ELLIPSIS);
     }
 }

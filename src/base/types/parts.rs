@@ -141,6 +141,9 @@ pub struct Opened {
     /// The scale with which the table was begun.
     #[serde(deserialize_with = "converted::<6, (), _, _>")]
     pub default_scale: DefaultScale,
+    /// Whether the table has the columns of [`has_sent_size`](crate::job::OutputSpec::has_sent_size).
+    #[serde(deserialize_with = "crate::encoding::stored::since::<6, _, _>")]
+    pub has_sent_size: bool,
 }
 
 /// What release 0.4 has looked up in a table about a job's SDFS files. Such a job is now refused,

@@ -237,6 +237,21 @@ pub fn publish_named(
     }
 }
 
+/// Fails if `name` can only be the name of a model, and no model has that name.
+///
+/// # Errors
+/// [`Refusal::UnknownModel`], or the request fails.
+pub fn check_known(client: &mut Client, name: &str) -> Result<(), ClientError> {
+    let is_elsewhere = dlc_import::hub_repository(name).is_some() || Path::new(name).exists();
+    let Some(resolved) = ModelName::resolve(name).ok().filter(|_| !is_elsewhere) else {
+        return Ok(());
+    };
+    match available(client)? {
+        known if known.contains(&resolved) => Ok(()),
+        known => Err(Refusal::UnknownModel { model: name.into(), known }.into()),
+    }
+}
+
 /// The names that [`find`] accepts, sorted.
 fn available(client: &mut Client) -> Result<Vec<ModelName>, ClientError> {
     let removed = removed(client)?;

@@ -1,14 +1,7 @@
 //! Evaluates the rows of a classifier, which hold the true labels of its dataset.
 
-use std::path::Path;
-use std::sync::Arc;
-
-use dlc_datasets::Labels;
-use dlc_model::postprocess::class_names::ClassNames;
 use dlc_model::postprocess::classification;
-use dlc_os::progress;
 use dlc_os::terminal::counted;
-use dlc_storage::Root;
 use dlc_types::metrics::accuracy::is_meaningful;
 use indicatif::HumanCount;
 
@@ -32,7 +25,7 @@ pub fn evaluate<J: EndedJob>(
     if !summary.output.kind.is_classifier() || summary.obstacle.is_some() {
         return Ok(None);
     }
-    let names = ClassNames::new(summary.classes.labels());
+    let names = summary.classes.names();
     let mut evaluator = Evaluator::new(MISTAKES_MAX);
     job.for_each_row("evaluate", |row| {
         if let Some(truth) = row.truth.as_ref().filter(|truth| !truth.trim().is_empty()) {
@@ -58,15 +51,6 @@ pub fn explain_absence(summary: &RowsSummary) -> EvaluationError {
         (Origin::Table(_), Some(dataset)) => return EvaluationError::UnlabelledDataset(dataset),
         (Origin::Table(table), None) => return EvaluationError::NoDataset(table.clone()),
     };
-    // A job that reads a directory in place ignores a malformed `labels.csv`. Load the labels again
-    // to find out whether that was the cause.
-    if let Some(root) = &summary.root {
-        let path = Path::new(root);
-        let _watch = progress::watch(path);
-        if let Ok(Err(cause)) = Root::local(path).map(|root| Labels::load(Arc::new(root))) {
-            return EvaluationError::UnusableLabels { job, root: root.clone(), cause };
-        }
-    }
     EvaluationError::NoTruth { job, dataset }
 }
 
@@ -79,7 +63,7 @@ fn prediction(best: Option<&classification::Prediction>) -> Prediction<'_> {
 
 /// Returns the true labels that are not among the model's `classes`, in sorted order.
 pub fn unknown_labels<'a>(evaluation: &'a Evaluation, classes: &Classes) -> Vec<&'a str> {
-    let names = ClassNames::new(classes.labels());
+    let names = classes.names();
     let labels = evaluation.classes.iter().map(|class| class.label.as_str());
     labels.filter(|label| names.find(label).is_none()).collect()
 }

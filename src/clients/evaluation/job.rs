@@ -1,7 +1,6 @@
 //! The interface through which an evaluation reads a job, and the reasons why a job cannot be
 //! evaluated.
 
-use dlc_datasets::LabelsError;
 use dlc_types::JobId;
 use dlc_types::row::{Row, RowImage};
 
@@ -111,14 +110,4 @@ pub enum EvaluationError {
          lists, or `.cls` members in tar shards. The predictions in a table of results do not count"
     )]
     UnlabelledDataset(String),
-    /// No row has a true label, and the dataset's labels, as this machine reads them, are unusable.
-    #[error("job {job} has no true labels: {cause}. Correct it in {root}, and run `infer` again")]
-    UnusableLabels {
-        /// The job.
-        job: JobId,
-        /// The directory that the job read in place.
-        root: String,
-        /// What is wrong with the dataset's labels.
-        cause: LabelsError,
-    },
 }

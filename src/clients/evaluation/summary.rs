@@ -4,6 +4,7 @@ use std::fmt;
 use std::num::NonZero;
 
 use dlc_messages::results::{FileLocation, ResultSummary};
+use dlc_model::postprocess::class_names::ClassNames;
 use dlc_os::terminal::counted;
 use dlc_types::JobId;
 use dlc_types::job::OutputSpec;
@@ -37,6 +38,13 @@ pub enum Classes {
 }
 
 impl Classes {
+    pub(crate) fn names(&self) -> ClassNames<'_> {
+        match self {
+            Classes::Recorded(labels) => ClassNames::of_model(labels),
+            Classes::Predicted(labels) => ClassNames::new(labels),
+        }
+    }
+
     pub(crate) fn labels(&self) -> &[String] {
         let (Classes::Recorded(labels) | Classes::Predicted(labels)) = self;
         labels

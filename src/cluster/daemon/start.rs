@@ -264,6 +264,7 @@ impl Wiring<'_> {
                 self.writable.clone(),
                 self.scrubber(),
                 self.to_node.results.clone(),
+                self.arguments.temporary,
             ),
             inspections: InspectionThreads::new(
                 self.writable.clone(),

@@ -8,6 +8,7 @@ use dlc_types::source::address::{S3_SCHEME, is_in_bucket, is_url, redact};
 use dlc_types::source::scheme::check_scheme;
 use percent_encoding::percent_decode_str;
 use rustix::io::Errno;
+use unicode_normalization::UnicodeNormalization;
 
 use dlc_storage::FileError;
 
@@ -45,6 +46,22 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     resolve_path(list, path, &mut links_left)
 }
 
+/// Returns whether `entry` of `list` names a file that this machine has. May block.
+pub(crate) fn names_local_file(list: &str, entry: &str) -> bool {
+    resolve(list, entry).is_ok_and(|path| path.starts_with('/') && Path::new(&path).exists())
+}
+
+/// Returns `name` in the Unicode form that it has in the local `directory`. macOS stores an accent
+/// apart from its letter, whereas people type the two as one character.
+fn stored_form<'a>(directory: &str, name: &'a str) -> Cow<'a, str> {
+    let exists = |name: &str| std::fs::symlink_metadata(format!("{directory}/{name}")).is_ok();
+    if name.is_ascii() || exists(name) {
+        return name.into();
+    }
+    let forms = [String::from_iter(name.nfc()), String::from_iter(name.nfd())];
+    forms.into_iter().find(|form| exists(form)).map_or(name.into(), Cow::Owned)
+}
+
 /// Returns the path in a `file:` URI, or `entry` itself if it is not such a URI.
 ///
 /// Hadoop writes only one slash after `file:`. Python percent-encodes the path and Daft does not,
@@ -76,7 +93,8 @@ fn resolve_path(file: &str, path: &str, links_left: &mut u32) -> Result<String, 
     let mut resolved = below.to_string();
     for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
         if name != ".." {
-            resolved.extend(["/", name]);
+            let name = if top.is_empty() { stored_form(&resolved, name) } else { name.into() };
+            resolved.extend(["/", &name]);
             continue;
         }
         // The parent of a link is the parent of its target, as for every program that opens the

@@ -39,8 +39,8 @@ pub enum ContentError {
     /// A record of a text list is malformed. Contains the 1-based line on which the record begins.
     #[error("line {0} {1}")]
     Line(u64, LineError),
-    /// A list begins like UTF-16 or UTF-32.
-    #[error("it is in UTF-16, or is no text: save it as UTF-8")]
+    /// A list begins like UTF-32, or like UTF-16 that is compressed or has no byte order mark.
+    #[error("it is no text, or has an unusual encoding: save it as UTF-8")]
     NotUtf8,
     /// A list begins like a compressed file even after it was decompressed.
     #[error("it is compressed twice: decompress it")]

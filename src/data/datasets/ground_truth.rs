@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use dlc_types::parts::{hash, without_signature};
 use dlc_types::source::listing::{Cursor, FilePart, ListedFile, Locator};
-use dlc_types::source::selection::{Format, Selection};
+use dlc_types::source::selection::Selection;
 
-use crate::labels::{Labels, LabelsError, PathKey, path_key};
+use crate::labels::{PathKey, path_key};
 use crate::listing::Listing;
 use crate::shards::list_shard;
 use crate::source::Source;
@@ -33,9 +33,6 @@ pub enum GroundTruthError {
     /// A shard cannot be read.
     #[error("cannot read a file of the dataset: {0}")]
     Shard(#[from] SourceError),
-    /// The dataset's `labels.csv` is unusable.
-    #[error(transparent)]
-    Labels(#[from] LabelsError),
     /// The distinct labels would need too much memory.
     #[error(
         "the dataset has too many distinct labels: check that they are classes, and not ids or \
@@ -102,10 +99,6 @@ impl GroundTruth {
             if page.findings.next.is_none() {
                 break;
             }
-        }
-        // A listing ignores an unusable `labels.csv`, so load it again to get the cause.
-        if truth.labelled_inputs == 0 && source.format() == Format::Images {
-            Labels::load(source.store.clone())?;
         }
         truth.inputs.sort_by_key(|input| input.key);
         mark_ambiguous(&mut truth.inputs);

@@ -22,8 +22,7 @@ pub(crate) const HEADER_BYTES: u64 = 64;
 /// a request.
 const EXAMINED_AT_ONCE: usize = 32;
 
-/// Returns the true labels of the images in `store`. Logs why there are none if their file is
-/// unusable.
+/// Returns the true labels of the images in `store`.
 pub(crate) fn load_labels(store: &Arc<dyn Store>) -> Result<Labels, RootError> {
     match Labels::load(store.clone()) {
         Ok(labels) => Ok(labels),
@@ -34,10 +33,7 @@ pub(crate) fn load_labels(store: &Arc<dyn Store>) -> Result<Labels, RootError> {
             let address = store.path().join(LABELS_FILE).display().to_string();
             Err(RootError::Bucket { address, cause })
         }
-        Err(error) => {
-            log::warn!("the files in {} get no true labels: {error}", store.path().display());
-            Ok(Labels::default())
-        }
+        Err(error) => Err(RootError::Dataset(format!("in {}, {error}", store.path().display()))),
     }
 }
 

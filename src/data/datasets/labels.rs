@@ -3,16 +3,18 @@
 //! That directory is the dataset's root. Here, a *split* is a subset such as `train` or `test`.
 
 use std::collections::HashMap;
-use std::io::{Read, Take};
 use std::sync::{Arc, LazyLock};
 
-use dlc_rows::FormulaEscape;
 use dlc_types::Digest;
 use dlc_types::outcome::TEXT_MAX;
 use dlc_types::source::listing::{FilePart, RelativePath};
+use unicode_normalization::UnicodeNormalization;
 
+use crate::image_files::select_images;
+use crate::shards::{LabelRow, LabelTable, ShardError};
+use crate::source::Source;
 use dlc_storage::names::has_image_extension;
-use dlc_storage::{FileError, FileReader, SourceError, Store};
+use dlc_storage::{EntryKind, FileError, RootError, SourceError, Store, record_progress};
 
 /// The table of labels in a dataset's directory, with the columns `file` and `label`.
 pub const LABELS_FILE: &str = "labels.csv";
@@ -20,40 +22,41 @@ pub const LABELS_FILE: &str = "labels.csv";
 /// The number of listed files that are examined to decide whether the subdirectories of a dataset
 /// are splits such as `train` and `test`, rather than classes.
 const EXAMINED_ENTRIES: usize = 1_000;
-/// The maximum size of a CSV record. This bounds the parser's memory, which is 8 bytes per field.
-const RECORD_BYTES_MAX: u64 = 2 << 20;
 /// The maximum number of labelled files, each of which takes up to 50 bytes of memory.
 const FILES_MAX: usize = 50_000_000;
 /// Memory for the distinct labels, each of which needs its text and [`LABEL_OVERHEAD_BYTES`].
 const LABELS_BYTES_MAX: usize = 64 << 20;
 const LABEL_OVERHEAD_BYTES: usize = 64;
 
-/// Why a [`LABELS_FILE`] cannot be used. The dataset then has no labels.
+/// Why a [`LABELS_FILE`] cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LabelsError {
     /// The file exists but cannot be read, or the whole dataset is inaccessible.
     #[error("cannot use {LABELS_FILE}: {0}")]
     Unreadable(#[from] SourceError),
-    /// The file is not valid CSV.
-    #[error("cannot use {LABELS_FILE}: {0}")]
-    Malformed(#[from] csv::Error),
-    /// The file's header lacks this column.
-    #[error("cannot use {LABELS_FILE}, which has no column {0:?}: its header must be file,label")]
-    MissingColumn(&'static str),
-    /// The label on this line is not UTF-8, is too long, or has a line break, as after an unclosed
-    /// quote.
+    /// The file is no table with the columns `file` and `label`, for this reason.
     #[error(
-        "cannot use {LABELS_FILE}: the label on line {0} must be one line of UTF-8, of at most \
-         {TEXT_MAX} bytes"
+        "cannot use {LABELS_FILE}: {0}. It needs the columns `file` and `label`. To do without true \
+         labels, rename it"
+    )]
+    Malformed(String),
+    /// The label on this line is too long, or has a line break.
+    #[error(
+        "cannot use {LABELS_FILE}: the label on line {0} must be one line of at most {TEXT_MAX} \
+         bytes"
     )]
     InvalidLabel(u64),
-    /// The record that begins on this line is too long.
+    /// No entry names an image.
     #[error(
-        "cannot use {LABELS_FILE}: the record on line {0} is longer than {limit} MiB: check its \
-         quotes, or remove other columns",
-        limit = RECORD_BYTES_MAX >> 20
+        "cannot use {LABELS_FILE}, which names none of the images: it has {entry:?}, but the paths \
+         must look like {image:?}. Correct them, or rename the file"
     )]
-    LongRecord(u64),
+    Unmatched {
+        /// The first entry.
+        entry: String,
+        /// The path of an image.
+        image: String,
+    },
     /// From this line on, the table would need too much memory.
     #[error(
         "cannot use {LABELS_FILE}, which has too many files or distinct labels from line {0} on: \
@@ -70,6 +73,15 @@ pub enum LabelsError {
         /// The file.
         file: String,
     },
+}
+
+impl From<ShardError> for LabelsError {
+    fn from(error: ShardError) -> LabelsError {
+        match error {
+            ShardError::Read(error) => LabelsError::Unreadable(error),
+            error => LabelsError::Malformed(error.to_string()),
+        }
+    }
 }
 
 /// The labels of a dataset. The default is none.
@@ -107,7 +119,7 @@ impl Labels {
     /// in its path, which is `CLASS/...` or `SPLIT/CLASS/...`.
     ///
     /// # Errors
-    /// The file is unusable. Callers report that, and continue with [`Labels::default`].
+    /// The file is unusable.
     pub fn load(store: Arc<dyn Store>) -> Result<Labels, LabelsError> {
         let path = RelativePath(LABELS_FILE.as_bytes().into());
         let stamp = match store.stamp(&path) {
@@ -117,43 +129,32 @@ impl Labels {
             }
             stamp => stamp?,
         };
-        let labels = Labels::parse(FileReader::new(store, FilePart::whole(path, stamp)));
-        if let Err(LabelsError::Malformed(error)) = &labels
-            && let csv::ErrorKind::Io(error) = error.kind()
-            && let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref())
-        {
-            return Err(LabelsError::Unreadable(SourceError::clone(cause)));
+        let source = Source::new(store.clone(), Arc::default());
+        let (labels, first_entry) = match Labels::read(&source, &FilePart::whole(path, stamp))? {
+            (labels, Some(first_entry)) => (labels, first_entry),
+            (labels, None) => return Ok(labels),
+        };
+        match labels.find_unmatched_image(store, &first_entry).map_err(SourceError::from)? {
+            Some(image) => Err(LabelsError::Unmatched { entry: first_entry, image }),
+            None => Ok(labels),
         }
-        labels
     }
 
-    /// Parses the content of a [`LABELS_FILE`]. Other columns are ignored, and an empty cell is no
-    /// label.
-    ///
-    /// # Errors
-    /// The table is malformed, lacks a column, contradicts itself, or exceeds a limit.
-    pub fn parse(table: impl Read) -> Result<Labels, LabelsError> {
-        // `read_record` sets a new limit for each record.
-        let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(table.take(0));
-        let mut header = csv::ByteRecord::new();
-        read_record(&mut reader, &mut header)?;
-        let column = |name: &'static str| {
-            let is_it = |cell: &[u8]| cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes());
-            header.iter().position(is_it).ok_or(LabelsError::MissingColumn(name))
-        };
-        let file_column = column("file")?;
-        let label_column = column("label")?;
+    /// Reads a [`LABELS_FILE`], and also returns its first labelled entry. Other columns are
+    /// ignored, and an empty cell is no label.
+    fn read(source: &Source, file: &FilePart) -> Result<(Labels, Option<String>), LabelsError> {
+        let root = format!("{}/", source.store().path().display());
+        let mut first_entry = None;
         let mut files = HashMap::new();
         let mut labels: Vec<Arc<str>> = Vec::new();
         let mut indexes: HashMap<Arc<str>, u32> = HashMap::new();
         let mut labels_bytes = 0;
-        let mut record = csv::ByteRecord::new();
-        while read_record(&mut reader, &mut record)? {
-            let line = record.position().map_or(0, csv::Position::line);
-            let file = &record[file_column];
-            let label = str::from_utf8(&record[label_column]).ok().map(str::trim);
-            let label = label.filter(|label| label.len() <= TEXT_MAX && !label.contains('\n'));
-            let label = FormulaEscape::Text.undo(label.ok_or(LabelsError::InvalidLabel(line))?);
+        let mut table = LabelTable::open(source, file)?;
+        while let Some(LabelRow { line, file, label }) = table.next_row()? {
+            record_progress();
+            if label.len() > TEXT_MAX || label.contains('\n') {
+                return Err(LabelsError::InvalidLabel(line));
+            }
             if label.is_empty() || file.is_empty() {
                 continue;
             }
@@ -165,12 +166,39 @@ impl Labels {
             if labels_bytes > LABELS_BYTES_MAX || files.len() == FILES_MAX {
                 return Err(LabelsError::TooLarge(line));
             }
-            if files.insert(path_key(&normalize(file)), index).is_some_and(|old| old != index) {
-                let file = String::from_utf8_lossy(file).into();
-                return Err(LabelsError::Contradictory { line, file });
+            let path = normalize(file.strip_prefix(&root).unwrap_or(file));
+            if files.insert(name_key(&path), index).is_some_and(|old| old != index) {
+                return Err(LabelsError::Contradictory { line, file: file.into() });
+            }
+            first_entry.get_or_insert(path);
+        }
+        Ok((Labels(Origin::Table { files, labels }), first_entry))
+    }
+
+    /// Returns the first image in `store`, if none of its images has a label. They are listed only
+    /// if `first_entry` does not exist.
+    fn find_unmatched_image(
+        &self,
+        store: Arc<dyn Store>,
+        first_entry: &str,
+    ) -> Result<Option<String>, RootError> {
+        let is_below = !first_entry.split('/').any(|name| name == "..");
+        if is_below && store.stamp(&RelativePath(first_entry.as_bytes().into())).is_ok() {
+            return Ok(None);
+        }
+        let mut first_image = None;
+        for entry in select_images(store.clone(), store.preview(None)?) {
+            record_progress();
+            let entry = entry?;
+            let path = entry.path.to_string();
+            if self.get(&path).is_some() {
+                return Ok(None);
+            }
+            if matches!(entry.kind, EntryKind::File(_)) {
+                first_image.get_or_insert(path);
             }
         }
-        Ok(Labels(Origin::Table { files, labels }))
+        Ok(first_image)
     }
 
     /// Returns the label of the input whose path in the dataset is `key`, if it has one.
@@ -190,7 +218,7 @@ impl Labels {
                 }
             }
             Origin::Table { files, labels } => {
-                files.get(&path_key(key)).map(|index| labels[*index as usize].to_string())
+                files.get(&name_key(key)).map(|index| labels[*index as usize].to_string())
             }
         }
     }
@@ -201,15 +229,11 @@ impl Labels {
     }
 }
 
-/// Reads a record of up to about [`RECORD_BYTES_MAX`]. Returns `false` at the end of the table.
-fn read_record(
-    reader: &mut csv::Reader<Take<impl Read>>,
-    record: &mut csv::ByteRecord,
-) -> Result<bool, LabelsError> {
-    let line = reader.position().line();
-    reader.get_mut().set_limit(RECORD_BYTES_MAX);
-    let result = reader.read_byte_record(record);
-    if reader.get_ref().limit() == 0 { Err(LabelsError::LongRecord(line)) } else { Ok(result?) }
+/// Returns the key of `path`, which is the same for both Unicode forms of its accents, for the
+/// separators of Windows, and with spaces around the path.
+fn name_key(path: &str) -> PathKey {
+    let path = path.trim().replace('\\', "/");
+    path_key(&if path.is_ascii() { path } else { path.nfc().collect() })
 }
 
 /// A part of a dataset in the layout `SPLIT/CLASS/`.
@@ -253,20 +277,7 @@ pub fn is_labels_file(path: &RelativePath) -> bool {
 }
 
 /// Returns `path` as the listing names it, without `./` and repeated slashes.
-fn normalize(path: &[u8]) -> String {
-    let names = path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b"."));
-    RelativePath(names.collect::<Vec<_>>().join(&b'/').into()).to_string()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_endless_record_is_refused() {
-        for (start, line) in [("file,label", 1), ("file,label\na,b", 2), ("file,label\na,\"", 2)] {
-            let parsed = Labels::parse(start.as_bytes().chain(std::io::repeat(b',')));
-            assert!(matches!(parsed, Err(LabelsError::LongRecord(found)) if found == line));
-        }
-    }
+fn normalize(path: &str) -> String {
+    let names = path.split(['/', '\\']).filter(|name| !matches!(*name, "" | "."));
+    Vec::from_iter(names).join("/")
 }

@@ -28,7 +28,7 @@ pub struct Source {
 }
 
 impl Source {
-    fn new(store: Arc<dyn Store>, selection: Arc<Selection>) -> Source {
+    pub(crate) fn new(store: Arc<dyn Store>, selection: Arc<Selection>) -> Source {
         Source { store, selection, decompressors: Decompressors::default(), shares: None }
     }
 

@@ -214,10 +214,16 @@ fn labels_come_from_the_table_or_else_from_subdirectories() {
     let table = "\u{feff}label,size,file\r\n tiger ,1,./cat/x/a.png\r\n,2,dog/b.png\r\nx,3,\"c,\"";
     tree.write("share/labels.csv", table.as_bytes());
     assert_eq!(labels(["cat/x/a.png", "dog/b.png", "c,"]), ["tiger", "none", "x"]);
-    let error = |table: &[u8]| Labels::parse(table).unwrap_err();
-    assert!(matches!(error(b"name,label\n"), LabelsError::MissingColumn("file")));
-    assert!(matches!(error(b"file,label\na\n"), LabelsError::Malformed(_)));
-    assert!(matches!(error(b"file,label\na,\xe9\n"), LabelsError::InvalidLabel(2)));
+    let error = |table: &[u8]| {
+        tree.write("share/labels.csv", table);
+        Labels::load(tree.root("share")).unwrap_err()
+    };
+    assert!(error(b"file,class\n").to_string().contains("no column `label`"));
+    assert!(error(b"file,label\na\n").to_string().contains("line 2 has another number"));
+    assert!(error(b"file,label\n\xe9,a\n").to_string().contains("line 2 is not valid UTF-8"));
+    assert!(matches!(error(b"file,label\na,\"x\ny\"\n"), LabelsError::InvalidLabel(2)));
+    let unmatched = error(b"file,label\nshare/cat/x/a.png,cat\n");
+    assert!(matches!(unmatched, LabelsError::Unmatched { image, .. } if image == "cat/x/a.png"));
     let twice = error(b"file,label\na,x\na,x\n./a,y\n");
     assert!(matches!(twice, LabelsError::Contradictory { line: 4, .. }), "{twice}");
 }

@@ -34,6 +34,10 @@ impl<'a> Cells<'a> {
         let record = Record::decode(outcome);
         let error = record.as_ref().err().copied();
         let kept = kept.and_then(Record::decode_values).unwrap_or_default();
+        let record = match outcome {
+            Outcome::BadAnswer { values, .. } => Record::decode_values(values),
+            _ => record.ok(),
+        };
         Cells { file, record: record.unwrap_or_default(), kept, error }
     }
 

@@ -72,12 +72,20 @@ fn decode_row(schema: &Schema, batch: &RecordBatch, row: usize) -> Option<Row> {
             Field::Kept(..) => kept.push(kept_value(array, row)?),
         }
     }
+    let has_counts = values.iter().any(|value| matches!(value, Value::Integer(_)));
+    let outcome = match error {
+        None => Record(values).encode(),
+        Some(reason) if has_counts => {
+            Outcome::BadAnswer { reason, values: Record::encode_values(&values) }
+        }
+        Some(reason) => Outcome::Error(reason),
+    };
     Some(Row {
         index: 0,
         file: file?,
         truth: None,
         kept: (!kept.is_empty()).then(|| Record::encode_values(&kept)),
-        outcome: error.map_or_else(|| Record(values).encode(), Outcome::Error),
+        outcome,
         identity: None,
     })
 }

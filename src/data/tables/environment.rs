@@ -145,6 +145,16 @@ pub trait Environment: Sync {
     /// The file is damaged, or has other columns.
     fn decode(&self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause>;
 
+    /// Names this process, if its jobs end with it. A lease of that process need not expire.
+    fn own_process(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns whether the process that [`Environment::own_process`] has named has certainly ended.
+    fn has_ended(&self, _process: &str) -> bool {
+        false
+    }
+
     /// Runs all `tasks`, in any order or at the same time, and returns when all have ended.
     fn run_concurrently(&self, tasks: Vec<Task<'_>>);
 }

@@ -89,7 +89,9 @@ impl Settings {
         if self.append && parts.is_pruning {
             return Err(WriteError::PruneAppending);
         }
-        self.change_recipe(Recipe::new(spec, parts, self.recipe.default_scale), parts)?;
+        let mut recipe = Recipe::new(spec, parts, self.recipe.default_scale);
+        recipe.has_sent_size = self.recipe.has_sent_size;
+        self.change_recipe(recipe, parts)?;
 
         let (root, dataset) = normalize(orders);
         // The entries of a list have absolute addresses, so its own directory does not matter.

@@ -26,6 +26,8 @@ const TEST_SIDE: u32 = 224;
 pub struct Image {
     /// The JPEG file in Base64.
     pub(crate) encoded: Arc<str>,
+    /// The width and the height of that JPEG.
+    pub(crate) size: [u32; 2],
     /// The value of the column `metadata`, if the job has that column.
     pub(crate) metadata: Option<Value>,
 }
@@ -34,7 +36,11 @@ impl Image {
     /// Encodes `pixels`, which the decoder has prepared for the model of a
     /// [`Prompt`](crate::Prompt).
     pub fn new(pixels: &InputImage, metadata: Option<Value>) -> Image {
-        Image { encoded: encode(pixels), metadata }
+        Image {
+            encoded: encode(pixels),
+            size: [pixels.layout.width, pixels.layout.height],
+            metadata,
+        }
     }
 }
 

@@ -172,6 +172,11 @@ impl Request {
         self.schema.as_ref()
     }
 
+    /// Returns the number of columns that an answer fills.
+    pub(crate) fn column_count(&self) -> usize {
+        self.schema().map_or(1, |schema| schema.columns().len())
+    }
+
     pub(crate) fn max_tokens(&self) -> Option<u32> {
         self.prompt.max_tokens
     }

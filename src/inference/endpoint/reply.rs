@@ -1,5 +1,8 @@
 //! What the response to a call means. Only a complete answer is a result.
 
+mod reasoning;
+mod statuses;
+
 use std::time::Duration;
 
 use dlc_rows::Value;
@@ -8,13 +11,12 @@ use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
 use serde_json::Value as Json;
 
+use self::statuses::Meaning;
 use crate::prompt::Request;
 
 /// The values of `finish_reason` with which servers say that the model has ended its answer.
 const COMPLETE: [&str; 5] = ["stop", "eos", "eos_token", "end_turn", "stop_sequence"];
-/// The phrases by which status 429 says that the quota is empty, so that no pause will help.
-const EMPTY_QUOTA: [&str; 3] = ["insufficient_quota", "insufficient quota", "insufficient balance"];
-/// How much of a server's message or of an unusable answer an error shows.
+/// How much of a server's message an error shows.
 const QUOTE_CHARS_MAX: usize = 300;
 
 /// How a call has ended.
@@ -51,13 +53,18 @@ impl Answer {
 pub(crate) enum BadAnswer {
     #[error(
         "the answer was cut off at the limit of tokens: raise --max-tokens, or the server's context \
-         length"
+         length. It was: {0}"
     )]
-    Truncated,
+    Truncated(String),
     #[error(
         "the model has given no answer, or only its reasoning: raise --max-tokens, or change --prompt"
     )]
     Empty,
+    #[error(
+        "the server has put all text into the field `reasoning`, and none into the answer: turn \
+         off the model's thinking with --request, or correct the server's reasoning parser"
+    )]
+    OnlyReasoning,
     #[error("the model or the server's filter has declined to answer: {0}")]
     Declined(String),
     #[error("the answer does not fit --schema, because {cause}: {answer}")]
@@ -85,7 +92,7 @@ pub(crate) enum FailureKind {
     NotFound,
     /// The server has reported an error of its own.
     Internal,
-    /// The server has no capacity, or is starting.
+    /// The server, or a proxy before it, has given up on a slow request.
     Overloaded,
     /// The connection has ended before the response.
     Disconnected,
@@ -117,40 +124,29 @@ impl Response<'_> {
         }
         let message = self.quote(&self.message(&body));
         let status = self.status;
+        if (200..300).contains(&status) {
+            // What is not even JSON, such as a web page, comes from a wrong URL or from a proxy.
+            let kind = if body.is_null() { FailureKind::NotFound } else { FailureKind::Internal };
+            return Reply::failed(kind, format!("sends no answer, but: {message}"));
+        }
         let reason = format!("answers with status {status}: {message}");
-        let text = String::from_utf8_lossy(self.body).to_lowercase();
-        let kind = match status {
-            401 | 402 => FailureKind::Denied,
-            429 if EMPTY_QUOTA.iter().any(|phrase| text.contains(phrase)) => FailureKind::Denied,
-            // The request alone exceeds the rate limit.
-            429 if text.contains("request too large") => FailureKind::Rejected,
-            429 => return Reply::Busy { reason, pause: self.retry_after },
-            503 if self.retry_after.is_some() => {
-                return Reply::Busy { reason, pause: self.retry_after };
-            }
-            408 | 503 | 504 | 524 | 529 => FailureKind::Overloaded,
-            404 => FailureKind::NotFound,
-            300..400 => {
-                let reason = "redirects, which dlc never follows: use the final URL".into();
-                return Reply::failed(FailureKind::Rejected, reason);
-            }
-            400..500 => FailureKind::Rejected,
-            200..300 => {
-                // What is not even JSON, such as a web page, comes from a wrong URL or from a
-                // proxy.
-                let kind =
-                    if body.is_null() { FailureKind::NotFound } else { FailureKind::Internal };
-                return Reply::failed(kind, format!("sends no answer, but: {message}"));
-            }
-            _ => FailureKind::Internal,
-        };
-        Reply::failed(kind, reason + advise(status))
+        match statuses::classify(status, self.retry_after, self.body) {
+            Meaning::Busy => Reply::Busy { reason, pause: self.retry_after },
+            Meaning::Failed(kind, "") => Reply::failed(kind, reason),
+            Meaning::Failed(kind, advice) => Reply::failed(kind, format!("{reason}. {advice}")),
+        }
     }
 
     /// Returns the text of an error, in any of the shapes that servers give it.
     fn message(&self, body: &Json) -> String {
-        let pointers =
-            ["/error/message", "/error", "/choices/0/error/message", "/message", "/detail"];
+        let pointers = [
+            "/error/message",
+            "/0/error/message",
+            "/error",
+            "/choices/0/error/message",
+            "/message",
+            "/detail",
+        ];
         for pointer in pointers {
             if let Some(text) = body.pointer(pointer).and_then(Json::as_str) {
                 return text.into();
@@ -198,9 +194,11 @@ impl Response<'_> {
         if let Some(refusal) = refusal_of(message) {
             return Err(BadAnswer::Declined(self.quote(refusal)));
         }
+        let content = text_of(&message["content"]);
+        let text = reasoning::remove(&content);
         match choice["finish_reason"].as_str().map(str::to_lowercase).as_deref() {
             Some("length" | "max_tokens" | "model_length" | "model_context_window_exceeded") => {
-                return Err(BadAnswer::Truncated);
+                return Err(BadAnswer::Truncated(text.into()));
             }
             // Some servers send an empty string where others send null.
             Some(reason) if !reason.is_empty() && !COMPLETE.contains(&reason) => {
@@ -208,32 +206,23 @@ impl Response<'_> {
             }
             _ => {}
         }
-        let content = text_of(&message["content"]);
-        let text = without_reasoning(&content);
+        let has_text = |field: &str| message[field].as_str().is_some_and(|text| !text.is_empty());
+        let has_reasoning = has_text("reasoning") || has_text("reasoning_content");
         let values = match request.schema() {
+            _ if text.trim().is_empty() && has_reasoning => Err(BadAnswer::OnlyReasoning),
             _ if text.trim().is_empty() => Err(BadAnswer::Empty),
             Some(schema) => schema.read(text).map_err(|cause| BadAnswer::Misfit {
                 cause: self.quote(&cause),
-                answer: self.quote(text),
+                answer: text.into(),
             }),
             None => Ok(vec![Value::Text(text.into())]),
         };
         // Some servers report "stop" for a truncated answer too. Only valid JSON shows that an
         // answer at the limit is complete.
         if is_at_limit && (values.is_err() || request.schema().is_none()) {
-            return Err(BadAnswer::Truncated);
+            return Err(BadAnswer::Truncated(text.into()));
         }
         values
-    }
-}
-
-fn advise(status: u16) -> &'static str {
-    match status {
-        401 | 403 => ". Check the key, which comes from DLC_ENDPOINT_KEY or --endpoint-key-file",
-        402 | 429 => ". Check the quota of your account",
-        404 | 405 => ". Check the name of the model, and that the URL ends in /v1",
-        413 => ". Use a smaller --max-side",
-        _ => "",
     }
 }
 
@@ -260,19 +249,4 @@ fn text_of(content: &Json) -> String {
     let Json::Array(parts) = content else { return content.as_str().unwrap_or("").into() };
     let texts = parts.iter().filter(|part| part["type"] == "text");
     texts.filter_map(|part| part["text"].as_str()).collect()
-}
-
-/// Removes the reasoning that a server without a parser for it leaves before the answer.
-fn without_reasoning(content: &str) -> &str {
-    let start = content.trim_start();
-    let has_opening = start.starts_with("<think>");
-    let Some((before, answer)) = content.split_once("</think>") else {
-        return if has_opening { "" } else { content };
-    };
-    // If the chat template has the opening tag, the content has only the closing tag. But the model
-    // may also have read a tag in the image, and have put it into its JSON, after an opening tag,
-    // or into a sentence.
-    let is_in_sentence = before.ends_with([' ', '"', '\'', '`', '(']);
-    let is_quoted = start.starts_with(['{', '`']) || before.contains("<think>") || is_in_sentence;
-    if has_opening || !is_quoted { answer.trim_start() } else { content }
 }

@@ -108,8 +108,10 @@ struct Subschema {
     reference: Option<String>,
     #[serde(default)]
     all_of: Vec<Subschema>,
-    #[serde(default, alias = "oneOf")]
+    #[serde(default)]
     any_of: Vec<Subschema>,
+    #[serde(default)]
+    one_of: Vec<Subschema>,
     #[serde(default, rename = "$defs", alias = "definitions")]
     definitions: BTreeMap<String, Subschema>,
     #[serde(flatten)]
@@ -146,7 +148,8 @@ impl Place {
 struct Typer<'a> {
     root: &'a Subschema,
     visited: usize,
-    /// Whether each object so far requires all its properties, and allows no others.
+    /// Whether each object so far requires all its properties and allows no others, and each
+    /// subschema [has only strict keywords](has_strict_keywords).
     is_strict: bool,
 }
 
@@ -159,12 +162,13 @@ impl Typer<'_> {
             return place.refuse("is recursive, or makes the schema too large: simplify it");
         }
         check_keywords(schema, place)?;
+        self.is_strict &= has_strict_keywords(schema);
         let mut types = Vec::new();
         let indirect = Place { indirections: place.indirections + 1, ..place.clone() };
         let root = self.root;
         let referenced = schema.reference.as_ref().map(|name| resolve(root, name, place));
-        for other in referenced.transpose()?.into_iter().chain(&schema.all_of).chain(&schema.any_of)
-        {
+        let combined = [&schema.all_of, &schema.any_of, &schema.one_of].into_iter().flatten();
+        for other in referenced.transpose()?.into_iter().chain(combined) {
             types.push(self.type_of(other, &indirect)?);
         }
         for name in type_names(schema) {
@@ -219,6 +223,14 @@ impl Typer<'_> {
         }
         Ok(KeptType::Struct(fields))
     }
+}
+
+/// OpenAI's strict mode refuses `allOf`, `oneOf`, and a `$ref` beside another keyword.
+fn has_strict_keywords(schema: &Subschema) -> bool {
+    let has_others = !schema.others.is_empty() || !type_names(schema).is_empty();
+    schema.all_of.is_empty()
+        && schema.one_of.is_empty()
+        && !(schema.reference.is_some() && (has_others || !schema.any_of.is_empty()))
 }
 
 fn check_keywords(schema: &Subschema, place: &Place) -> Result<(), SchemaError> {
@@ -319,9 +331,10 @@ impl AnswerSchema {
     /// Returns one value for each column, or says why `answer` does not fit the schema.
     pub(crate) fn read(&self, answer: &str) -> Result<Vec<Value>, String> {
         let parsed = json::parse::<Json>(without_fence(answer).as_bytes(), JsonKind::Message);
-        let Ok(object @ Json::Object(_)) = parsed else {
+        let object = parsed.map_err(|error| format!("it is not a JSON object ({error})"))?;
+        if !object.is_object() {
             return Err("it is not a JSON object".into());
-        };
+        }
         if let Err(error) = self.validator.validate(&object) {
             return Err(match error.instance_path().as_str() {
                 "" => error.masked_with("the object").to_string(),

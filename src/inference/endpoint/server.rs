@@ -57,8 +57,8 @@ pub enum ServerError {
     Url,
     /// The URL has a part that may be secret.
     #[error(
-        "the URL of an endpoint cannot have a password or a query, because other users see a \
-         command's arguments: put the key into {KEY_VARIABLE}"
+        "the URL of an endpoint cannot have a password, or a query other than `api-version`, because \
+         other users see a command's arguments: put the key into {KEY_VARIABLE}"
     )]
     SecretInUrl,
     /// The key cannot be sent in a header.
@@ -84,7 +84,11 @@ pub fn check_name(name: &str) -> Result<(), ServerError> {
 
 /// The URL below which a server has its routes, such as `http://localhost:8000/v1`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BaseUrl(String);
+pub struct BaseUrl {
+    without_query: String,
+    /// `?api-version=…` for a deployment on Azure, and otherwise empty.
+    query: String,
+}
 
 impl FromStr for BaseUrl {
     type Err = ServerError;
@@ -95,16 +99,19 @@ impl FromStr for BaseUrl {
         if !matches!(uri.scheme_str(), Some("http" | "https")) || text.contains('#') {
             return Err(ServerError::Url);
         }
-        if authority.as_str().contains('@') || uri.query().is_some() {
+        let is_version = |query: &str| query.starts_with("api-version=") && !query.contains('&');
+        if authority.as_str().contains('@') || !uri.query().is_none_or(is_version) {
             return Err(ServerError::SecretInUrl);
         }
-        Ok(BaseUrl(text.trim_end_matches('/').trim_end_matches(CALL_PATH).into()))
+        let (address, query) = text.split_at(text.find('?').unwrap_or(text.len()));
+        let without_query = address.trim_end_matches('/').trim_end_matches(CALL_PATH).into();
+        Ok(BaseUrl { without_query, query: query.into() })
     }
 }
 
 impl fmt::Display for BaseUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        write!(f, "{}{}", self.without_query, self.query)
     }
 }
 
@@ -140,7 +147,7 @@ impl Server {
     /// # Errors
     /// The variable `HTTPS_PROXY` applies to `url`, and is invalid.
     pub fn new(url: BaseUrl, key: Option<Key>, limit: u32) -> Result<Server, ServerError> {
-        let uri: Uri = url.0.parse().map_err(|_| ServerError::Url)?;
+        let uri: Uri = url.without_query.parse().map_err(|_| ServerError::Url)?;
         let mut proxy = None;
         let is_encrypted = uri.scheme_str() == Some("https");
         if is_encrypted {
@@ -190,9 +197,14 @@ impl Server {
     }
 
     fn send(&self, request: &Request, body: &Body, image: &str) -> Result<Reply, ureq::Error> {
-        let mut post = self.agent.post(format!("{}{CALL_PATH}", self.url));
+        let BaseUrl { without_query, query } = &self.url;
+        let mut post = self.agent.post(format!("{without_query}{CALL_PATH}{query}"));
         if let Some(Key(key)) = &self.key {
             post = post.header("Authorization", format!("Bearer {key}"));
+            // Like openai-python's client for Azure.
+            if !query.is_empty() {
+                post = post.header("api-key", key);
+            }
         }
         let length = body.head.len() + image.len() + body.tail.len();
         let mut content = body.head.as_bytes().chain(image.as_bytes()).chain(body.tail.as_bytes());
@@ -209,7 +221,7 @@ impl Server {
         // Removing the key would silently change the answer.
         if let Reply::Answer(answer) = &mut reply
             && let Some(Key(key)) = self.key.as_ref().filter(|key| key.0.len() >= SECRET_LENGTH_MIN)
-            && answer.values.as_ref().is_ok_and(|values| format!("{values:?}").contains(key))
+            && format!("{:?}", answer.values).contains(key)
         {
             answer.values = Err(BadAnswer::HasKey);
         }
@@ -238,6 +250,10 @@ fn explain(error: ureq::Error) -> Reply {
         let reason = format!(
             "has a certificate that is not trusted ({cause:?}): set SSL_CERT_FILE to its authority"
         );
+        return Reply::failed(FailureKind::Rejected, reason);
+    }
+    if dlc_http_client::lacks_tls(&error) {
+        let reason = "does not speak HTTPS: begin its URL with http://".into();
         return Reply::failed(FailureKind::Rejected, reason);
     }
     let is_unsent = match &error {

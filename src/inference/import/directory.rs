@@ -210,7 +210,7 @@ impl ModelDirectory {
         read(file, length)
     }
 
-    /// Reads the manifest or label file `name` beside the model as UTF-8, if it exists.
+    /// Reads the manifest or label file `name` beside the model, if it exists.
     pub(crate) fn read_text(&self, name: &str) -> Result<Option<String>, ReadError> {
         if !self.has(name) {
             return Ok(None);
@@ -218,8 +218,7 @@ impl ModelDirectory {
         let failed = |cause| ReadError::Companion { name: name.into(), cause };
         let bytes = self.read(name, CONFIG_BYTES_MAX).map_err(failed)?;
         check_complexity(&bytes).map_err(|cause| failed(cause.into()))?;
-        let text = String::from_utf8(bytes).map_err(|_| failed(ModelFileError::NotUtf8))?;
-        Ok(Some(text.trim_start_matches('\u{feff}').into()))
+        dlc_os::text::read(&bytes[..]).map(Some).map_err(|_| failed(ModelFileError::NotUtf8))
     }
 
     /// Parses the file `name` beside the model as JSON. Returns `Null` if it does not exist.
@@ -229,8 +228,7 @@ impl ModelDirectory {
         }
         let bytes = self.read(name, CONFIG_BYTES_MAX);
         let bytes = bytes.map_err(|cause| ReadError::Companion { name: name.into(), cause })?;
-        let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-        let parsed = json::parse(text, JsonKind::Settings);
+        let parsed = json::read(dlc_os::text::reader(&bytes[..]), JsonKind::Settings);
         parsed.map_err(|cause| ReadError::InvalidJson { name: name.into(), cause })
     }
 }
@@ -415,7 +413,7 @@ pub enum ModelFileError {
     #[error("the file has truncated weights: copy it again")]
     Truncated,
     /// A text file has another encoding.
-    #[error("the file is not valid UTF-8")]
+    #[error("the file is not valid UTF-8: save it as UTF-8")]
     NotUtf8,
     /// Parsing a text file would need too much memory.
     #[error(transparent)]

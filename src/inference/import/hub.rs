@@ -324,5 +324,5 @@ pub(crate) fn is_plain_path(path: &str) -> bool {
 
 /// Returns `text` if it is the hash of a commit.
 fn parse_commit(text: &str) -> Option<String> {
-    (text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| text.into())
+    digest::is_hash(text).then(|| text.into())
 }

@@ -25,6 +25,11 @@ pub fn is_url(address: &str) -> bool {
     scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
 }
 
+/// Like [`redact`], for the name of an image that was read. Unless that is a URL, it is a real path.
+pub fn redact_url(name: &str) -> String {
+    if is_url(name.trim()) { redact(name) } else { name.into() }
+}
+
 /// Returns the user, the host and the port of `url`, as they are written.
 pub fn authority(url: &str) -> &str {
     let rest = url.split_once("://").unwrap_or_default().1;

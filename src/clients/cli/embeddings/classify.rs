@@ -35,7 +35,7 @@ use crate::{Caller, CommandError, CommandOutput};
 /// model, such a table is a list of images.
 ///
 /// # Errors
-/// A request fails.
+/// There is no such model, or a request fails.
 pub(crate) fn is_requested(
     client: &mut Client,
     arguments: &InferArguments,
@@ -54,6 +54,9 @@ pub(crate) fn is_requested(
         return Ok(false);
     }
     let has_head = arguments.labels.is_some() || registry::is_linear_probe(client, model)?;
+    if !has_head {
+        registry::check_known(client, model)?;
+    }
     Ok(has_head && (!is_in_bucket(dataset) || has_embeddings()))
 }
 

@@ -2,18 +2,23 @@
 //!
 //! The search is exact, and has no index. Rows with the same cosine keep the table's order.
 
+use std::fs::File;
+use std::io::{self, Read};
 use std::num::NonZero;
+use std::path::Path;
 
 use clap::builder::NonEmptyStringValueParser;
 use dlc_client::registry::ModelCopy;
 use dlc_client::{Client, ErrorKind, jobs};
 use dlc_evaluation::report::{Hit, render_hits};
+use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_model::linear::LinearHead;
 use dlc_model::postprocess::embedding;
 use dlc_predictor::RowSpec;
 use dlc_rows::EmbeddingRow;
+use dlc_storage::FileError;
 use dlc_types::parts::Identity;
-use dlc_types::source::address::redact;
+use dlc_types::source::address::redact_url;
 use dlc_types::text::positive;
 use serde_json::{Value, json};
 
@@ -82,7 +87,7 @@ impl SearchArguments {
     ) -> Result<Vec<f32>, CommandError> {
         let path = self.like.as_ref().expect("clap requires a text or an image");
         let unusable = |cause: &str| UnusableImage { path: path.clone(), cause: cause.into() };
-        let image = std::fs::read(path).map_err(|error| unusable(&error.to_string()))?;
+        let image = read_image(path.as_ref()).map_err(|error| unusable(&error.to_string()))?;
         let found = table.find_model(client, self.model.as_deref())?;
         let model = ModelCopy::of_published(client, found)?;
         let (output, _) =
@@ -115,10 +120,25 @@ impl SearchArguments {
             let query = self.text.as_ref().or(self.like.as_ref()).expect("clap requires a query");
             report.write(&render_hits(&mut images, &summary, query, &hits))?;
         }
-        let lines = hits.iter().map(|hit| format!("{:.3}  {}", hit.cosine, redact(&hit.file)));
+        let lines = hits.iter().map(|hit| format!("{:.3}  {}", hit.cosine, redact_url(&hit.file)));
         let rows = hits.iter().map(|hit| json!({ "file": hit.file, "cosine": hit.cosine }));
         command_output(Vec::from_iter(lines).join("\n"), json!({ "rows": rows.collect::<Value>() }))
     }
+}
+
+/// Reads an image with the limits that a job has. `path` may be a pipe.
+fn read_image(path: &Path) -> io::Result<Vec<u8>> {
+    let too_large = || io::Error::other(FileError::TooLarge(UNCONVERTED_BYTES_MAX));
+    let file = File::open(path)?;
+    let bytes = file.metadata()?.len();
+    if bytes > UNCONVERTED_BYTES_MAX {
+        return Err(too_large());
+    }
+    dlc_image::check_memory(bytes).map_err(io::Error::other)?;
+    let mut image = Vec::new();
+    let mut limited = file.take(UNCONVERTED_BYTES_MAX + 1);
+    limited.read_to_end(&mut image)?;
+    if limited.limit() == 0 { Err(too_large()) } else { Ok(image) }
 }
 
 /// Embeds `text` with `model`, or else with the model that `table` records.

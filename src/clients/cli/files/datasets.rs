@@ -51,7 +51,6 @@ pub(crate) fn upload(
         "dataset": dataset.name, "uploaded": total, "labels": dataset.labelled_count(),
         "skipped": report.skipped, "replaced": report.replaced, "deleted": report.deleted,
     });
-    warn_about_labels(&dataset);
     let mut text = describe_upload(&dataset, report);
     if let Some(count) = count.filter(|count| *count > total) {
         let directory = dataset.directory.display();
@@ -88,16 +87,6 @@ fn select_matching(
             }
             error => Err(error),
         }),
-    }
-}
-
-/// Warns if the dataset has a `labels.csv` that yields no labels, even with `--json`.
-fn warn_about_labels(dataset: &LocalDataset) {
-    let labels = dataset.directory.join(dlc_datasets::LABELS_FILE);
-    if let Some(error) = &dataset.labels_error {
-        notice(&format!("The dataset has no labels: {error}"));
-    } else if dataset.labelled_count() == 0 && labels.exists() {
-        notice(&format!("The dataset has no labels: {} names none of its files", labels.display()));
     }
 }
 

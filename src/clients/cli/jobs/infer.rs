@@ -259,6 +259,9 @@ pub(crate) fn infer(
     })?;
     // The Python package deletes its temporary file, together with the file's directory.
     let file = path.file().filter(|_| !arguments.temporary_out);
+    if let Some(file) = path.file().filter(|_| prompt.is_some()) {
+        answers::check_room(file)?;
+    }
     let prepared = prepare(client, arguments, None, caller.node)?;
     let output = path.open(postprocess::schema(&prepared.spec.output))?;
     let job = prepared.submit(client)?;

@@ -40,6 +40,8 @@ pub(crate) fn wait(
     finish(text, json, caller)
 }
 
+const DISK_WAIT: &str = "the job waits, because the disk of TMPDIR is full: free some space";
+
 /// Returns the output of a command that has waited for a job. `--json` prints its object even if
 /// `text` is an error, because a script needs the counts most when something is missing.
 pub(crate) fn finish(
@@ -114,6 +116,11 @@ pub(crate) fn follow_with(
                 bar.suspend(|| notice(text));
             }
             last_notice = text;
+        } else if node == NodeKind::Temporary && is_disk_full() {
+            // Its log cannot grow, so the rows that it holds can only wait for room.
+            if last_notice.replace(DISK_WAIT.into()).as_deref() != Some(DISK_WAIT) {
+                notice(DISK_WAIT);
+            }
         } else if let Some(bar) = &bar {
             bar.set_message("no coordinator");
         }

@@ -32,8 +32,6 @@ pub enum LabelsError {
     OneLine(PathBuf),
     #[error("cannot read {path}: {cause}")]
     Read { path: PathBuf, cause: io::Error },
-    #[error("{0} is not valid UTF-8: save it as UTF-8")]
-    NotUtf8(PathBuf),
     #[error(
         "{argument:?} has {count} labels: give 1 to {LABELS_MAX}, as in --labels \"rose, tulip\""
     )]
@@ -56,10 +54,9 @@ pub(crate) fn parse(argument: &str) -> Result<Vec<String>, LabelsError> {
     let path = Path::new(argument);
     let labels = if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("txt"))
     {
-        let text =
-            std::fs::read(path).map_err(|cause| LabelsError::Read { path: path.into(), cause })?;
-        let text = String::from_utf8(text).map_err(|_| LabelsError::NotUtf8(path.into()))?;
-        let labels = trim(text.trim_start_matches('\u{feff}').split(['\n', '\r']));
+        let text = std::fs::File::open(path).and_then(dlc_os::text::read);
+        let text = text.map_err(|cause| LabelsError::Read { path: path.into(), cause })?;
+        let labels = trim(text.split(['\n', '\r']));
         let is_list_of_python = path.ends_with(PYTHON_LIST);
         if matches!(&labels[..], [only] if only.contains(SEPARATORS)) && !is_list_of_python {
             return Err(LabelsError::OneLine(path.into()));

@@ -11,7 +11,7 @@ use dlc_datasets::{Labels, LabelsError, is_labels_file, local_images};
 use dlc_image::{Format, ImageError};
 use dlc_messages::datasets::{DATASET_FILES_MAX, UploadOrigin};
 use dlc_storage::names::has_image_extension;
-use dlc_storage::{Entry, EntryKind, FileError, Root, RootError, SourceError};
+use dlc_storage::{Entry, EntryKind, FileError, Root, RootError};
 use dlc_types::source::listing::RelativePath;
 use dlc_types::source::patterns::{Pattern, compare_natural};
 use dlc_types::{FileName, FileRole};
@@ -26,8 +26,6 @@ pub struct LocalDataset {
     pub name: FileName,
     /// The directory that the files are below.
     pub directory: PathBuf,
-    /// Why the dataset's `labels.csv` is ignored, if that file is unusable.
-    pub labels_error: Option<LabelsError>,
     /// The number of files that the dataset's `labels.csv` lists, but that its directory lacks.
     pub(super) absent_files: u64,
     /// The prefix that turns a relative path into an SDFS name: `NAME/`, or an empty string.
@@ -115,15 +113,12 @@ impl LocalDataset {
         if candidates.len() > DATASET_FILES_MAX {
             return Err(DatasetError::TooManyFiles(directory.into()));
         }
-        let labels = match Labels::load(Arc::new(Root::local(directory)?)) {
-            Err(LabelsError::Unreadable(SourceError::Root(error))) => return Err(error.into()),
-            // Any other problem with `labels.csv` only leaves the dataset without labels.
-            labels => labels,
-        };
+        let labels = Labels::load(Arc::new(Root::local(directory)?))
+            .map_err(|cause| DatasetError::Labels { directory: directory.into(), cause })?;
         let mut files = Vec::with_capacity(candidates.len());
         let mut unusable = Vec::new();
         for Candidate { path, error } in candidates {
-            let truth = labels.as_ref().ok().and_then(|labels| labels.get(&path.to_string()));
+            let truth = labels.get(&path.to_string());
             match (sdfs_name(&prefix, &path), error) {
                 (_, Some(cause)) => unusable.push(UnusableFile::Unreadable { path, cause }),
                 (None, None) => unusable.push(UnusableFile::Name(path)),
@@ -133,21 +128,12 @@ impl LocalDataset {
                 (Some(name), None) => files.push(LocalFile { name, truth }),
             }
         }
-        let absent_files =
-            labels.as_ref().map_or(Ok(0), |labels| count_absent(directory, labels, &files))?;
+        let absent_files = count_absent(directory, &labels, &files)?;
         let directory = directory.into();
         if !unusable.is_empty() {
             return Err(DatasetError::UnusableFiles { directory, files: unusable });
         }
-        Ok(LocalDataset {
-            name,
-            directory,
-            labels_error: labels.err(),
-            absent_files,
-            prefix,
-            files,
-            origin,
-        })
+        Ok(LocalDataset { name, directory, absent_files, prefix, files, origin })
     }
 
     /// Returns the number of files.
@@ -275,6 +261,14 @@ pub enum DatasetError {
     /// The directory is missing, unreadable or empty, or was replaced while it was listed.
     #[error(transparent)]
     Root(#[from] RootError),
+    /// The dataset's `labels.csv` is unusable.
+    #[error("in {directory}, {cause}")]
+    Labels {
+        /// The dataset's directory.
+        directory: PathBuf,
+        /// What is wrong with the file.
+        cause: LabelsError,
+    },
     /// The directory of a pattern cannot be listed.
     #[error("cannot list the directory {path}: {cause}")]
     List {

@@ -27,6 +27,7 @@ pub fn output_of(prompt: &Prompt, request: &JobRequest) -> Result<OutputSpec, Cl
     let output = OutputSpec {
         kind: OutputKind::Answer,
         answer: prompt.columns().map_err(EndpointError::Prompt)?,
+        has_sent_size: true,
         has_metadata: request.rows.output.metadata,
         is_full_decode: request.rows.output.full_decode,
         ..OutputSpec::default()

@@ -207,7 +207,10 @@ impl Annotations {
     /// # Errors
     /// The file is unreadable, malformed or contradicts itself.
     pub fn read(path: &Path) -> Result<Annotations, AnnotationsError> {
-        let parsed = File::open(path).map_err(Into::into).and_then(Annotations::parse);
+        let parsed = File::open(path)
+            .map(dlc_os::text::reader)
+            .map_err(Into::into)
+            .and_then(Annotations::parse);
         parsed.map_err(|cause| AnnotationsError { path: path.into(), cause })
     }
 

@@ -3,6 +3,7 @@
 use askama::Template;
 use dlc_os::terminal::counted;
 use dlc_types::model::OutputKind;
+use dlc_types::row::Row;
 use dlc_types::source::address::redact;
 
 use super::embeddings::{EmbeddingSections, RandomSample};
@@ -35,6 +36,7 @@ pub(super) fn render<J: EndedJob>(
     let summary = head.summary;
     let output = &summary.output;
     let mut embeddings = (output.kind == OutputKind::Embedding).then(RandomSample::default);
+    let names = summary.classes.names();
     let mut tiles = Vec::new();
     let mut errors = Vec::new();
     let mut error_count = 0;
@@ -50,7 +52,8 @@ pub(super) fn render<J: EndedJob>(
             embeddings.add(row);
         } else if (tiles.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
             // The sample has fallen behind an even spread of `IMAGES_MAX` rows over the table.
-            tiles.push(Tile::new(row, output));
+            let truth = row.truth.as_deref().map(|truth| names.translate(truth).into());
+            tiles.push(Tile::new(Row { truth, ..row }, output));
         }
         Ok(())
     })?;

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Any, Literal, Mapping, Sequence, TypedDict
 
+from . import _strict_schema
 from ._errors import InvalidInputError
 
 Task = Literal[
@@ -170,7 +171,7 @@ def _schema_argument(schema: Any, scratch: Path) -> str:
     if isinstance(schema, (str, os.PathLike)):
         return str(os.path.expanduser(schema))
     if hasattr(schema, "model_json_schema"):
-        schema = schema.model_json_schema()
+        schema = _strict_schema.of_class(schema)
     if not isinstance(schema, Mapping):
         raise TypeError("`schema` takes a Pydantic class, a JSON Schema as a dictionary, or a path")
     file = scratch / "schema.json"

@@ -1,6 +1,7 @@
 //! Provides the I/O of [`dlc_tables::Writer`]: access to the destination, reads from SDFS, and
 //! Parquet encoding and decoding.
 
+use dlc_os::process_id;
 use dlc_storage::Writable;
 use dlc_tables::part::PART_BYTES_MAX;
 use dlc_tables::{Cause, Encoder, Environment, Storage, Task};
@@ -21,6 +22,8 @@ pub(super) struct NodeEnvironment {
     pub(super) storage: Box<dyn Storage + Send>,
     pub(super) reader: Mutex<ReplicaReader>,
     pub(super) encoder: PartEncoder,
+    /// Whether the node belongs to one command. In a cluster, another node would continue its job.
+    pub(super) is_temporary: bool,
 }
 
 impl Environment for NodeEnvironment {
@@ -44,6 +47,14 @@ impl Environment for NodeEnvironment {
 
     fn decode(&self, output: &OutputSpec, file: &[u8]) -> Result<Vec<Row>, Cause> {
         Ok(decoder::decode(output, file)?)
+    }
+
+    fn own_process(&self) -> Option<String> {
+        process_id::own().filter(|_| self.is_temporary)
+    }
+
+    fn has_ended(&self, process: &str) -> bool {
+        process_id::has_ended(process)
     }
 
     fn run_concurrently(&self, tasks: Vec<Task<'_>>) {

@@ -44,11 +44,18 @@ pub(crate) struct WriterThreads {
     scrubber: Scrubber,
     results: Sender<NodeEvent>,
     mailboxes: BTreeMap<JobId, Mailbox>,
+    /// Whether the node belongs to one command.
+    is_temporary: bool,
 }
 
 impl WriterThreads {
-    pub(crate) fn new(writable: Writable, scrubber: Scrubber, results: Sender<NodeEvent>) -> Self {
-        WriterThreads { writable, scrubber, results, mailboxes: BTreeMap::new() }
+    pub(crate) fn new(
+        writable: Writable,
+        scrubber: Scrubber,
+        results: Sender<NodeEvent>,
+        is_temporary: bool,
+    ) -> Self {
+        WriterThreads { writable, scrubber, results, mailboxes: BTreeMap::new(), is_temporary }
     }
 
     /// Passes new orders to the thread of a job's writer, and starts that thread if necessary.
@@ -90,6 +97,7 @@ impl WriterThreads {
             root: orders.parts.root.clone(),
             storage: self.writable.destination(&orders.parts.root)?,
             reader: ReplicaReader::new(&self.scrubber).into(),
+            is_temporary: self.is_temporary,
         };
         let (sender, unread) = bounded(1);
         let thread = WriterThread {

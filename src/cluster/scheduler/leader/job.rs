@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dlc_messages::client::Refusal;
 use dlc_messages::scheduler::leases::LeaseReport;
 use dlc_messages::scheduler::splits::ReadReply;
+use dlc_types::calls::Usage;
 use dlc_types::model::ModelKey;
 use dlc_types::{InputSet, JobId, NodeId, Term, Time};
 
@@ -94,6 +95,8 @@ pub(crate) struct ActiveJob {
     suspects: Suspects,
     runners: RunnerWatchdog,
     calls: BTreeMap<NodeId, NodeCalls>,
+    /// What the calls have used since the last task with rows, which alone goes into the log.
+    unlogged_usage: Usage,
     /// The nodes that have failed to load the model. They retry forever, so no input waits for
     /// them without a limit.
     failed_loaders: BTreeSet<NodeId>,
@@ -124,6 +127,7 @@ impl ActiveJob {
             suspects: Suspects::default(),
             runners: RunnerWatchdog::default(),
             calls: BTreeMap::new(),
+            unlogged_usage: Usage::default(),
             failed_loaders: BTreeSet::new(),
         }
     }
@@ -249,14 +253,15 @@ impl ActiveJob {
     /// Ends the lease of `node`, which one of its inputs may have crashed or hung.
     pub(crate) fn handle_crash_or_hang(&mut self, node: &NodeId) {
         self.suspects.add(&self.leases.touched_by(node));
+        self.lose_calls(node);
         self.leases.revoke_all(node);
     }
 
     pub(crate) fn remove_node(&mut self, node: &NodeId) {
+        self.lose_calls(node);
         self.leases.remove_node(node);
         self.source.remove_node(node);
         self.failed_loaders.remove(node);
-        self.calls.remove(node);
     }
 
     pub(crate) fn handle_lease_report(&mut self, node: &NodeId, report: LeaseReport) {

@@ -99,7 +99,7 @@ impl Retries {
         match failure {
             // A retry would not help, as with a URL that its server refuses.
             InputFailure::Unreadable(_) => true,
-            InputFailure::Error(_) | InputFailure::Undecodable(_) => {
+            InputFailure::Error(_) | InputFailure::Undecodable(_) | InputFailure::BadAnswer(..) => {
                 // The bytes were read, so the source is not at fault.
                 self.blame.handle_read(attempt.node, index);
                 // Any node would repeat an error that the listing has found.

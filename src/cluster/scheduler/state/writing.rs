@@ -145,6 +145,7 @@ impl Job {
                 writing.unchanged = opened.retired_lookup.unchanged_count();
                 self.total -= writing.unchanged;
                 self.spec.output.default_scale = opened.default_scale;
+                self.spec.output.has_sent_size = opened.has_sent_size;
                 if let Some(columns) = &opened.earlier_columns {
                     self.spec.output.kept = columns.kept.clone();
                 }

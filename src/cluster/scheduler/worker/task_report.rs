@@ -156,8 +156,9 @@ impl AcceptedTask {
                 break;
             }
             let input = &self.inputs[index];
+            let failure = failure.to_report();
             bytes += input.bytes() + failure.reason().len();
-            let failure = match failure.clone() {
+            let failure = match failure {
                 // Another node may have a route to the host.
                 InputFailure::Unreadable(reason) if self.out_of_reach.contains(index) => {
                     InputFailure::Unavailable(reason)
@@ -222,6 +223,7 @@ fn held_row(input: &Input, result: InputResult) -> Option<Row> {
         Err(InputFailure::Undecodable(reason)) if input.content.url().is_none() => {
             Outcome::Undecodable(reason)
         }
+        Err(failure @ InputFailure::BadAnswer(..)) => failure.into(),
         Err(failure) => Outcome::Error(failure.reason().into()),
     };
     Some(input.head.clone().complete(outcome))

@@ -5,9 +5,11 @@
 
 mod delimited;
 mod head;
+mod header;
 mod json;
 mod json_lines;
 mod json_values;
+mod label_table;
 mod labelled_lines;
 mod records;
 
@@ -18,11 +20,13 @@ use dlc_types::source::selection::{Format, Selection};
 use self::delimited::Fields;
 use self::head::HEAD_BYTES;
 use self::json_lines::JsonColumns;
+pub(crate) use self::label_table::{LabelRow, LabelTable};
 use self::labelled_lines::LabelledLines;
 use self::records::{Record, Records};
 use super::error::ShardError;
 use super::reader::SectionReader;
 use super::section::{Content, Name, Position, Sample, Section};
+use crate::address;
 use crate::content::{ContentError, LineError};
 use crate::source::Source;
 
@@ -69,12 +73,12 @@ pub(super) fn read_section(
     let mut records = Records { reader, delimiter: None, lines: start.lines };
     if let Layout::Fields(fields) = &layout {
         records.delimiter = fields.delimiter;
-        // Skip the header.
-        if start.offset == 0 && fields.column.is_some() {
-            records.read(&mut Record::default())?;
+        if start.offset == 0 {
+            records.skip_through(fields.header_line)?;
         }
     }
-    let mut scan = Scan { records, layout, file, start, section: Section::default() };
+    let list = address_of(source, file);
+    let mut scan = Scan { records, layout, file, list, start, section: Section::default() };
     let end = scan.run();
     let mut section = scan.section.finish(start, end)?;
     section.is_compressed = scan.records.reader.is_compressed();
@@ -85,6 +89,10 @@ pub(super) fn read_section(
         section.kept_types = kinds.map(|kind| (kind != KeptType::Null).then_some(kind)).collect();
     }
     Ok(section)
+}
+
+fn address_of(source: &Source, file: &FilePart) -> String {
+    source.store().path().join(file.path.to_string()).to_string_lossy().into()
 }
 
 fn open_head<'a>(source: &'a Source, file: &'a FilePart) -> Result<Records<'a>, ShardError> {
@@ -103,8 +111,7 @@ impl Layout {
                 Err(ContentError::NoColumns.into())
             }
             _ => {
-                let list = source.store().path().join(file.path.to_string());
-                let labels = LabelledLines::new(list.to_string_lossy().into());
+                let labels = LabelledLines::new(address_of(source, file));
                 Ok(Layout::Lines(Fields::single(None), labels))
             }
         }
@@ -115,6 +122,8 @@ struct Scan<'a> {
     records: Records<'a>,
     layout: Layout,
     file: &'a FilePart,
+    /// The absolute path or the address of `file`.
+    list: String,
     start: Position,
     section: Section,
 }
@@ -160,7 +169,13 @@ impl Scan<'_> {
         Ok(())
     }
 
-    fn push(&mut self, sample: Sample) {
+    fn push(&mut self, mut sample: Sample) {
+        if let Content::Address(entry) = &mut sample.content
+            && entry.trim() != entry
+            && !address::names_local_file(&self.list, entry)
+        {
+            *entry = entry.trim().into();
+        }
         self.section.push(sample, self.file.path.0.len());
     }
 }

@@ -3,6 +3,7 @@
 //! `record_progress` shows that the thread is not stuck in I/O, so that its caller keeps waiting.
 
 use std::cell::Cell;
+use std::collections::HashMap;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -23,7 +24,8 @@ use super::error::S3Error;
 use super::pagination::ListFrom;
 use super::renewal::SessionCache;
 use super::responses::{
-    Action, ContentRange, ObjectPage, Refusal, confirms_copy, error_code, is_identifier, parse_page,
+    Action, ContentRange, ObjectPage, Refusal, confirms_copy, error_code, error_region, is_region,
+    parse_page,
 };
 use super::speed::SpeedCheck;
 use crate::progress::record_progress;
@@ -89,6 +91,8 @@ pub(crate) struct Client {
     environment: Environment,
     config: Mutex<(Instant, Arc<Config>)>,
     sessions: SessionCache,
+    /// The regions of the buckets that are not in the configured one.
+    regions: Mutex<HashMap<String, String>>,
 }
 
 impl Client {
@@ -104,6 +108,7 @@ impl Client {
             environment,
             config: Mutex::new((Instant::now(), Arc::new(config))),
             sessions: SessionCache::default(),
+            regions: Mutex::default(),
         })
     }
 
@@ -287,13 +292,22 @@ impl Client {
         send: impl Fn(&Target) -> Result<T, S3Error>,
     ) -> Result<T, S3Error> {
         let config = self.config()?;
-        let bucket = config.bucket(bucket)?;
-        let proxy = config.proxy(&bucket)?;
-        let attempt = || {
+        let region = || self.regions.lock().get(bucket).cloned();
+        let send_to = |region: Option<&str>| {
             record_progress();
+            let located = config.bucket(bucket, region)?;
+            let proxy = config.proxy(&located)?;
             // The credentials may have expired during the previous attempt.
             let credentials = self.credentials(&config.provider)?;
-            send(&Target { bucket: &bucket, proxy: proxy.clone(), credentials })
+            send(&Target { bucket: &located, proxy, credentials, regions: &self.regions })
+        };
+        // Like botocore, repeat a request once if its refusal has named the bucket's region.
+        let attempt = || {
+            let assumed = region();
+            match send_to(assumed.as_deref()) {
+                Err(_) if region() != assumed => send_to(region().as_deref()),
+                result => result,
+            }
         };
         let mut backoff = Backoff::new(RETRIES);
         loop {
@@ -314,6 +328,7 @@ struct Target<'a> {
     bucket: &'a Bucket,
     proxy: Option<Proxy>,
     credentials: Option<Credentials>,
+    regions: &'a Mutex<HashMap<String, String>>,
 }
 
 impl Target<'_> {
@@ -344,12 +359,14 @@ impl Target<'_> {
             return Ok(response);
         }
         let status = response.status().as_u16();
-        let region = header(&response, "x-amz-bucket-region");
-        let region =
-            region.filter(|region| region != self.bucket.region() && is_identifier(region));
         let body = response.body_mut().with_config().limit(ERROR_BYTES_MAX).read_to_string();
-        let code = body.ok().and_then(|body| error_code(&body)).unwrap_or_default();
-        Err(self.refusal(action, status, code, region.as_deref()))
+        let body = body.unwrap_or_default();
+        let region = header(&response, "x-amz-bucket-region").or_else(|| error_region(&body));
+        let region = region.filter(|region| region != self.bucket.region() && is_region(region));
+        if let (301 | 307 | 400, Some(region)) = (status, &region) {
+            self.regions.lock().insert(self.bucket.name().into(), region.clone());
+        }
+        Err(self.refusal(action, status, error_code(&body).unwrap_or_default(), region.as_deref()))
     }
 
     fn refusal(&self, action: Action, status: u16, code: String, region: Option<&str>) -> S3Error {

@@ -65,12 +65,17 @@ impl Config {
             proxies: settings.proxies,
         };
         // Validate the endpoint and the proxy now, with a placeholder for the bucket's name.
-        config.proxy(&config.bucket("bucket")?)?;
+        config.proxy(&config.bucket("bucket", None)?)?;
         Ok(config)
     }
 
     /// Locates a bucket. AWS prefers its name in the host, and other stores want it in the path.
-    pub(super) fn bucket(&self, name: &str) -> Result<Bucket, ConfigError> {
+    /// `region` replaces the configured region.
+    pub(super) fn bucket(&self, name: &str, region: Option<&str>) -> Result<Bucket, ConfigError> {
+        if name.ends_with("--x-s3") {
+            return Err(ConfigError::DirectoryBucket);
+        }
+        let region = region.unwrap_or(&self.region);
         // Only a valid DNS label can be part of the host name.
         let is_label =
             name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
@@ -78,9 +83,9 @@ impl Config {
             None if is_label => UrlStyle::VirtualHost,
             _ => UrlStyle::Path,
         };
-        let endpoint = self.endpoint.clone().unwrap_or_else(|| aws_endpoint("s3", &self.region));
+        let endpoint = self.endpoint.clone().unwrap_or_else(|| aws_endpoint("s3", region));
         let endpoint = endpoint.parse().map_err(|_| ConfigError::InvalidEndpoint)?;
-        let bucket = Bucket::new(endpoint, style, name.to_string(), self.region.clone());
+        let bucket = Bucket::new(endpoint, style, name.to_string(), region.to_string());
         bucket.map_err(|_| ConfigError::InvalidEndpoint)
     }
 
@@ -138,6 +143,9 @@ impl Settings<'_> {
         }
         if let Some(keys) = read_keys(&|name| profile.get_from_credentials(&name.to_lowercase()))? {
             return Ok(Provider::Keys(keys));
+        }
+        if profile.get("login_session").is_some() {
+            return Err(ConfigError::Unsupported("login_session"));
         }
         if let Some(command) = profile.get("credential_process") {
             return Ok(Provider::Role(parse_command(&command)?.into()));
@@ -201,8 +209,14 @@ impl Settings<'_> {
     }
 }
 
+/// The domains are those of botocore's `partitions.json`.
 fn aws_endpoint(service: &str, region: &str) -> String {
-    format!("https://{service}.{region}.amazonaws.com")
+    let domain = match region.split('-').next() {
+        Some("cn") => "amazonaws.com.cn",
+        Some("eusc") => "amazonaws.eu",
+        _ => "amazonaws.com",
+    };
+    format!("https://{service}.{region}.{domain}")
 }
 
 fn is_true(value: Option<String>) -> bool {
@@ -241,12 +255,15 @@ pub enum ConfigError {
     #[error("{0} is malformed: check it with the AWS command-line tool")]
     Malformed(PathBuf),
     /// The AWS configuration files lack the profile that `AWS_PROFILE` names.
-    #[error("the AWS profile {0:?} does not exist: check AWS_PROFILE")]
+    #[error("the AWS profile {0:?} does not exist: check AWS_PROFILE and AWS_DEFAULT_PROFILE")]
     UnknownProfile(String),
     /// The profile names a `services` section that does not exist.
     #[error("the AWS configuration has no section [services {0}]: check the profile's `services`")]
     UnknownServices(String),
-    /// The profile gets its credentials by single sign-on, or from another profile.
+    /// The bucket belongs to S3 Express One Zone, which lists keys in no order.
+    #[error("a directory bucket of S3 Express is not supported: use a general purpose bucket")]
+    DirectoryBucket,
+    /// The profile gets its credentials by single sign-on, by `aws login`, or from another profile.
     #[error(
         "the AWS profile uses {0}, which is not supported: use another profile with \
          `credential_process = aws configure export-credentials --profile NAME`"
@@ -313,7 +330,7 @@ mod tests {
             Provider::Role(role) => role.to_string(),
             Provider::Anonymous => "unsigned".into(),
         };
-        Ok(format!("{provider}, {}", config.bucket(bucket)?.base_url()))
+        Ok(format!("{provider}, {}", config.bucket(bucket, None)?.base_url()))
     }
 
     #[test]

@@ -20,10 +20,10 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// Reads the profile that `AWS_PROFILE` names. A missing profile is an error, unless it is the
+    /// Reads the profile that a variable names. A missing profile is an error, unless it is the
     /// default profile. `variable` looks up an environment variable.
     pub(super) fn read(variable: Variables) -> Result<Profile, ConfigError> {
-        let selected = variable("AWS_PROFILE");
+        let selected = variable("AWS_DEFAULT_PROFILE").or_else(|| variable("AWS_PROFILE"));
         let name = selected.as_deref().unwrap_or(DEFAULT_PROFILE);
         let read = |variable_name, file| {
             let default = || Some(Path::new(&variable("HOME")?).join(".aws").join(file));

@@ -117,6 +117,16 @@ pub(crate) fn error_code(body: &str) -> Option<String> {
     find_text(document.root(), "Code").filter(|code| is_identifier(code)).map(String::from)
 }
 
+/// Extracts the region that an error response expects in a signature.
+pub(crate) fn error_region(body: &str) -> Option<String> {
+    find_text(parse_xml(body)?.root(), "Region").map(String::from)
+}
+
+/// Returns whether `text` can be a region, which becomes one label of a host's name.
+pub(crate) fn is_region(text: &str) -> bool {
+    is_identifier(text) && !text.is_empty() && !text.contains(['.', ':'])
+}
+
 /// Returns whether `body` is the complete response to a successful `CopyObject` request.
 pub(crate) fn confirms_copy(body: &str) -> bool {
     // S3 sends whitespace during a long copy, to keep the connection alive.
@@ -153,7 +163,7 @@ impl Refusal<'_> {
     /// by their message.
     pub(crate) fn advice(&self) -> String {
         if let (301 | 400, Some(region)) = (self.status, self.region) {
-            return format!("set AWS_REGION={region} for this node");
+            return format!("it keeps naming another region, now {region}, so check the endpoint");
         }
         let advice = match (self.status, self.code) {
             (_, "NoSuchBucket") => "check the bucket's name",

@@ -117,6 +117,37 @@ fn file_with(content: &str) -> tempfile::NamedTempFile {
 }
 
 #[test]
+fn each_bucket_is_asked_in_its_own_region_after_one_refusal() {
+    let store = serve(|request| {
+        let region = if request.starts_with("get /far/") { "eu-west-1" } else { "us-east-1" };
+        if request.contains(&format!("%2f{region}%2f")) {
+            return page(&[], "");
+        }
+        (400, format!("<Error><Code>Other</Code><Region>{region}</Region></Error>"))
+    });
+    let client = client(&store, &[("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "x")]);
+    for root in ["s3://far/set", "s3://near/set"].repeat(2) {
+        let entries = Arc::new(Prefix::new(client.clone(), root)).list(None, None).unwrap();
+        assert_eq!(entries.count(), 0);
+    }
+    assert_eq!(store.requests.lock().len(), 5);
+}
+
+#[test]
+fn a_profile_of_aws_login_and_a_directory_bucket_are_refused_by_name() {
+    let file = file_with("[profile mine]\nlogin_session = arn:hidden");
+    let path = file.path().to_str().unwrap().to_string();
+    let variable = move |name: &str| match name {
+        "AWS_CONFIG_FILE" => Some(path.clone()),
+        "AWS_DEFAULT_PROFILE" => Some("mine".into()),
+        _ => None,
+    };
+    assert_says(Client::new(Box::new(variable)).err().unwrap(), "uses login_session");
+    let client = client(&serve(|_| page(&[], "")), &[]);
+    assert_says(client.delete("b--use1-az4--x-s3", "key").unwrap_err(), "directory bucket");
+}
+
+#[test]
 fn a_web_identity_is_exchanged_at_sts() {
     let sts = serve(|request| {
         let fields = "<AccessKeyId>ROLEKEY</AccessKeyId><SecretAccessKey>hidden</SecretAccessKey>\

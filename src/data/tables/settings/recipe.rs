@@ -38,6 +38,9 @@ pub(crate) struct Recipe {
     /// The scale of the table's first run, which all later runs keep.
     #[serde(default = "reduced")]
     pub(crate) default_scale: DefaultScale,
+    /// Whether the table's first run had the columns `sent_width` and `sent_height`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_sent_size: bool,
     embedding_length: Option<u32>,
     /// The types of the columns of the task `raw`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -117,6 +120,7 @@ impl Recipe {
             answer: output.answer.clone(),
             options: options.map(|(name, value)| (name.into(), value)).collect(),
             default_scale,
+            has_sent_size: output.has_sent_size,
             embedding_length: *embedding_length,
             raw_outputs: (output.kind == OutputKind::Raw).then(|| output.outputs.clone()),
         }
@@ -244,8 +248,9 @@ fn options_of(output: &OutputSpec) -> Vec<(&'static str, Value)> {
         // The model decides these fields, so the recipe has them outside the options.
         box_field: _,
         answer: _,
-        // The table decides this.
+        // The table decides these.
         default_scale: _,
+        has_sent_size: _,
     } = output;
     let (tile, overlap) = tiling.map(|Tiling { size, overlap }| (size, overlap)).unzip();
     vec![

@@ -66,6 +66,9 @@ pub(crate) struct TableLeaseRecord {
     /// The epoch of the run's first table lease. The files of earlier runs have lower epochs.
     pub(crate) first_epoch: u32,
     pub(crate) renewals: u64,
+    /// The holder's [process](crate::Environment::own_process).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) process: Option<String>,
     /// Whether the writer has seen in the Raft log that its job has opened the table. Until then,
     /// the writer may be cut off from the log, and working for a job that has already ended.
     pub(crate) is_confirmed: bool,

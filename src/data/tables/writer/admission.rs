@@ -62,7 +62,7 @@ impl Admission {
         let Some(contents) = self.list(orders, environment)? else {
             return Ok(Decision::Undecided);
         };
-        let decision = self.decide(now, orders, storage, &contents);
+        let decision = self.decide(now, orders, environment, &contents);
         if decision.is_err() {
             self.listed = Some(contents);
         }
@@ -100,9 +100,10 @@ impl Admission {
         &mut self,
         now: Time,
         orders: &WriterOrders,
-        storage: &dyn Storage,
+        environment: &dyn Environment,
         contents: &Contents,
     ) -> Result<Decision, WriteError> {
+        let storage = environment.storage();
         let manifest = if contents.has_manifest { Manifest::read(storage)? } else { None };
         // The version comes first, because the files of a later release may look foreign.
         if let Some(manifest) = &manifest
@@ -154,12 +155,14 @@ impl Admission {
                 // This comes last, so that a job does not wait for the table lease only to be
                 // refused.
                 if let Some(held) = latest.filter(|latest| !latest.is_released)
+                    && !held.process.as_ref().is_some_and(|holder| environment.has_ended(holder))
                     && !self.poll_expiry(now, &held)?
                 {
                     return Ok(Decision::Wait(held.job));
                 }
             }
         }
+        record.process = environment.own_process();
         self.decided = Some((contents.next_epoch(), record));
         Ok(Decision::Undecided)
     }
@@ -232,6 +235,7 @@ fn new_record(orders: &WriterOrders, epoch: u32) -> TableLeaseRecord {
         generation: orders.generation,
         first_epoch: epoch,
         renewals: 0,
+        process: None,
         is_confirmed: false,
         is_released: false,
         table: None,

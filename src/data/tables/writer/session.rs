@@ -185,6 +185,7 @@ impl Session {
             earlier_format: lease.record.settings.dataset_format,
             root_index: lease.record.settings.roots().current,
             default_scale: lease.record.settings.recipe.default_scale,
+            has_sent_size: lease.record.settings.recipe.has_sent_size,
             ..Opened::default()
         };
         let earlier = Arc::new(EarlierRows::new(&self.destination, orders.parts.is_pruning));

@@ -37,8 +37,9 @@ const OUTAGES_MAX: u32 = 2;
 /// A call is a suspect each time that a busy server has refused it this often. Tests must be rarer
 /// than attempts, or they would use up a low rate limit.
 const REFUSALS_PER_TEST: u32 = 4;
-/// If this many answers do not fit the schema before any answer does, the server may ignore it.
-const MISFITS_MAX: u32 = 8;
+/// If this many answers are unusable before any is usable, the request or the server may be wrong.
+const BAD_ANSWERS_MAX: u32 = 8;
+const EXAMPLE_CHARS_MAX: usize = 500;
 /// The interval between the tests of a server that gives no answer.
 const TEST_INTERVAL: Duration = Duration::from_millis(500);
 /// The tests end if no task and no load has concerned the job for this long, as after its end.
@@ -49,6 +50,9 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// Replaces [`PATIENCE`] for a server that has never answered. Its URL may be wrong, which the user
 /// must learn.
 const FIRST_PATIENCE: Duration = Duration::from_secs(1);
+
+/// How long the job waits for a server that has never answered, which may be loading its model.
+const FIRST_ANSWER_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 
 enum State {
     Waiting,
@@ -124,9 +128,10 @@ pub(super) struct JobCalls {
     /// Why the server refuses the whole job, as the predicate of a sentence about the server.
     refusal: Option<String>,
     has_answered: bool,
-    /// The number of answers that have not fitted the schema. `None` once it is known that the
-    /// server can follow the schema.
-    misfits: Option<u32>,
+    /// When the first call has failed.
+    silent_since: Option<Instant>,
+    /// The number of answers that were no results. `None` once the server has given a result.
+    bad_answers: Option<u32>,
     /// What the calls have used since the last task.
     usage: Usage,
     touched: Instant,
@@ -143,7 +148,8 @@ impl JobCalls {
             trouble: None,
             refusal: None,
             has_answered: false,
-            misfits: Some(0),
+            silent_since: None,
+            bad_answers: Some(0),
             usage: Usage::default(),
             touched: now,
         }
@@ -202,9 +208,11 @@ impl JobCalls {
         if let Some(Trouble { reason, .. }) = &self.trouble
             && (is_paused || self.test != Test::Needless)
         {
-            return Err(LoadFailure::Unavailable(format!(
-                "{server} {reason}. The job goes on when that server answers"
-            )));
+            let mut wait = String::from("The job goes on when that server answers");
+            if !self.has_answered {
+                wait += &format!(" within {} minutes", FIRST_ANSWER_TIME_MAX.as_secs() / 60);
+            }
+            return Err(LoadFailure::Unavailable(format!("{server} {reason}. {wait}")));
         }
         self.trouble = None;
         Ok(())
@@ -276,7 +284,7 @@ impl JobCalls {
 
     /// Returns the position and the input of the next call to send.
     pub(super) fn next_waiting(&self) -> Option<(u64, u32)> {
-        let is_in_doubt = self.trouble.is_some() || self.doubts_schema();
+        let is_in_doubt = self.trouble.is_some() || self.doubts_request();
         if self.refusal.is_some() || is_in_doubt && self.test != Test::Needless {
             return None;
         }
@@ -284,8 +292,8 @@ impl JobCalls {
         waiting.map(|(input, call)| (call.position, *input)).min()
     }
 
-    fn doubts_schema(&self) -> bool {
-        self.misfits.is_some_and(|count| count >= MISFITS_MAX)
+    fn doubts_request(&self) -> bool {
+        self.bad_answers.is_some_and(|count| count >= BAD_ANSWERS_MAX)
     }
 
     pub(super) fn must_run_alone(&self, input: u32) -> bool {
@@ -321,6 +329,15 @@ impl JobCalls {
             Reply::Busy { reason, .. } | Reply::Failed(Failure { reason, .. }) => {
                 let since = self.trouble.as_ref().map_or(now, |trouble| trouble.since);
                 self.trouble = Some(Trouble { since, reason: reason.clone() });
+                let is_overdue =
+                    *self.silent_since.get_or_insert(now) + FIRST_ANSWER_TIME_MAX <= now;
+                if is_overdue && !self.has_answered {
+                    let minutes = FIRST_ANSWER_TIME_MAX.as_secs() / 60;
+                    self.refusal = Some(format!(
+                        "{reason}. It has given no answer in {minutes} minutes: check its URL and \
+                         its log"
+                    ));
+                }
             }
         }
         match ticket.input {
@@ -357,18 +374,13 @@ impl JobCalls {
                 }
             }
             Reply::Answer(answer) => {
-                match &answer.values {
-                    Ok(_) => self.misfits = None,
-                    Err(BadAnswer::Misfit { .. }) => {
-                        self.misfits = self.misfits.map(|count| count + 1)
-                    }
-                    Err(_) => {}
-                }
-                let outcome = outcome_of(answer, &mut call.image);
+                let so_far = self.bad_answers.filter(|_| answer.values.is_err());
+                self.bad_answers = so_far.map(|count| count + 1);
+                let outcome = outcome_of(answer, &mut call.image, &self.request);
                 State::Finished { outcome, latency: now - ticket.sent }
             }
         };
-        if (needs_test || self.doubts_schema()) && self.test == Test::Needless {
+        if (needs_test || self.doubts_request()) && self.test == Test::Needless {
             self.test = Test::Due(now);
         }
     }
@@ -387,18 +399,21 @@ impl JobCalls {
                     }
                 }
             }
-            Reply::Answer(Answer { values: Err(misfit @ BadAnswer::Misfit { .. }), .. })
-                if self.doubts_schema() =>
-            {
-                self.refusal = Some(format!(
-                    "seems to ignore --schema, because none of its first answers fits. Use a server \
-                     with structured outputs, or describe the fields in --prompt. For a test image, \
-                     {misfit}"
-                ));
+            Reply::Answer(Answer { values: Err(problem), .. }) if self.doubts_request() => {
+                let summary = match problem {
+                    BadAnswer::Misfit { .. } => {
+                        "seems to ignore --schema, because none of its first answers fits. Use a \
+                         server with structured outputs, or describe the fields in --prompt"
+                    }
+                    _ => "has given no result among its first answers",
+                };
+                let example = problem.to_string().replace(char::is_control, " ");
+                self.refusal =
+                    Some(format!("{summary}. For a test image, {example:.EXAMPLE_CHARS_MAX$}"));
             }
             Reply::Answer(_) => {
-                if self.doubts_schema() {
-                    self.misfits = None;
+                if self.doubts_request() {
+                    self.bad_answers = None;
                 }
                 for (input, call) in &mut self.calls {
                     let outages = self.outages.entry(*input);
@@ -426,7 +441,7 @@ impl JobCalls {
             }
         }
         // Further tests would take the few requests that the server admits.
-        if !self.has_suspect() && !self.doubts_schema() {
+        if !self.has_suspect() && !self.doubts_request() {
             self.test = Test::Needless;
         }
     }
@@ -435,9 +450,12 @@ impl JobCalls {
 fn outcome_of(
     Answer { values, input_tokens, output_tokens }: Answer,
     image: &mut Image,
+    request: &Request,
 ) -> Outcome {
+    let [width, height] = image.size.map(|side| Some(side.into()));
+    let counts = [input_tokens, output_tokens, width, height];
     match values {
-        Ok(values) => answer::row(values, [input_tokens, output_tokens], image.metadata.take()),
-        Err(problem) => Outcome::Error(problem.to_string()),
+        Ok(values) => answer::row(values, counts, image.metadata.take()),
+        Err(problem) => answer::error_row(problem.to_string(), request.column_count(), counts),
     }
 }

@@ -11,7 +11,7 @@ use crate::reply::{Answer, BadAnswer, FailureKind};
 const LIMIT: usize = 8;
 const STEP: Duration = Duration::from_millis(100);
 /// How long a run goes on after the node has first unloaded the model.
-const RETURN_TIME_MAX: Duration = Duration::from_secs(600);
+const RETURN_TIME_MAX: Duration = Duration::from_secs(2_000);
 
 /// What a scripted server sees of a request.
 struct Seen {
@@ -28,6 +28,8 @@ struct Run {
     requests: Vec<Option<u32>>,
     /// When the node has unloaded the model, and what the next load has said.
     unloaded: Option<(Duration, LoadFailure)>,
+    /// Why the job has ended for good.
+    refusal: Option<String>,
 }
 
 fn answer(values: Result<Vec<Value>, BadAnswer>) -> Reply {
@@ -79,9 +81,13 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
         {
             run.unloaded.get_or_insert((elapsed, failure));
         }
-        let has_given_up = run.unloaded.as_ref().is_some_and(|(since, failure)| {
-            matches!(failure, LoadFailure::Refused(_)) || *since + RETURN_TIME_MAX < elapsed
-        });
+        if run.unloaded.is_some()
+            && let Err(LoadFailure::Refused(reason)) = queue.open(now + STEP, &job, &request)
+        {
+            run.refusal = Some(reason);
+        }
+        let is_late = |(since, _): &(Duration, _)| *since + RETURN_TIME_MAX < elapsed;
+        let has_given_up = run.refusal.is_some() || run.unloaded.as_ref().is_some_and(is_late);
         if has_given_up || run.results.len() + run.errors.len() == count as usize {
             return run;
         }
@@ -209,6 +215,31 @@ fn a_rate_limit_narrows_the_window_and_blames_no_image() {
     // A full window would have six of eight requests refused.
     assert!(run.requests.len() < 260, "{} requests", run.requests.len());
     assert!(!run.requests.contains(&None));
+}
+
+#[test]
+fn a_job_ends_if_its_first_answers_and_the_test_are_unusable() {
+    let problems: [fn() -> BadAnswer; 4] = [
+        || BadAnswer::Empty,
+        || BadAnswer::OnlyReasoning,
+        || BadAnswer::Truncated("It is".into()),
+        || BadAnswer::Declined("no".into()),
+    ];
+    for problem in problems {
+        let run = run(100, |_| answer(Err(problem())));
+        assert_eq!(run.requests.len(), LIMIT + 1);
+        assert!(run.unloaded.unwrap().1.reason().ends_with(&problem().to_string()));
+    }
+}
+
+#[test]
+fn only_a_server_that_has_answered_is_awaited_without_end() {
+    let unreachable = || failed(FailureKind::Unreachable);
+    let never_there = run(40, |_| unreachable());
+    assert!(never_there.unloaded.unwrap().1.reason().ends_with("within 30 minutes"));
+    assert!(never_there.refusal.unwrap().contains("no answer in 30 minutes"));
+    let stopped = run(40, |seen| if seen.elapsed.is_zero() { good() } else { unreachable() });
+    assert_eq!(stopped.refusal, None);
 }
 
 #[test]

@@ -8,37 +8,28 @@ use ring::digest::{Algorithm, Context, SHA1_FOR_LEGACY_USE_ONLY as SHA1, SHA256}
 
 use super::CHUNK_BYTES;
 
-/// A digest in lower-case hexadecimal digits.
+/// A SHA-256 or SHA-1 digest in lower-case hexadecimal digits. It is of the content for a file in
+/// Git LFS, and of the Git object for any other file.
 #[derive(Clone, PartialEq)]
-pub(super) enum FileDigest {
-    /// The SHA-256 digest of a file in Git LFS.
-    Lfs(String),
-    /// The Git object id (SHA-1) of a file that is not in Git LFS.
-    GitBlob(String),
-}
+pub(super) struct FileDigest(String);
 
 impl FileDigest {
     /// Parses an ETag. Returns `None` if the ETag is not a digest, as on a plain web server.
     pub(super) fn parse(etag: &str) -> Option<FileDigest> {
         let digits = etag.trim_start_matches("W/").trim_matches('"').to_ascii_lowercase();
-        match digits.len() {
-            _ if !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) => None,
-            64 => Some(FileDigest::Lfs(digits)),
-            40 => Some(FileDigest::GitBlob(digits)),
-            _ => None,
-        }
+        is_hash(&digits).then_some(FileDigest(digits))
     }
 
     pub(super) fn matches(&self, path: &Path) -> io::Result<bool> {
-        Ok(match self {
-            FileDigest::Lfs(digits) => hash(&SHA256, "", path)? == *digits,
-            FileDigest::GitBlob(digits) => {
-                let header = format!("blob {}\0", path.metadata()?.len());
-                // A mirror may announce the plain SHA-1 digest, which has the same length.
-                hash(&SHA1, &header, path)? == *digits || hash(&SHA1, "", path)? == *digits
-            }
-        })
+        let algorithm = if self.0.len() == 2 * SHA256.output_len() { &SHA256 } else { &SHA1 };
+        let git_header = format!("blob {}\0", path.metadata()?.len());
+        Ok(hash(algorithm, "", path)? == self.0 || hash(algorithm, &git_header, path)? == self.0)
     }
+}
+
+/// Returns whether `text` has the digits of a SHA-1 or a SHA-256 digest.
+pub(super) fn is_hash(text: &str) -> bool {
+    matches!(text.len(), 40 | 64) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn hash(algorithm: &'static Algorithm, header: &str, path: &Path) -> io::Result<String> {

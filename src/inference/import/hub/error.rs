@@ -70,12 +70,26 @@ pub enum HubError {
     },
     /// The user has not been granted access.
     #[error(
-        "the repository is gated: accept its terms at {endpoint}, and then set HF_TOKEN or run `hf \
-         auth login`"
+        "the repository is gated{}: accept its terms at {endpoint}, and then set HF_TOKEN or run \
+         `hf auth login`",
+        quote(.message)
     )]
     Gated {
         /// The hub's URL.
         endpoint: String,
+        /// The hub's reason.
+        message: Option<Box<str>>,
+    },
+    /// The token has expired, is invalid, or lacks a permission.
+    #[error(
+        "{endpoint} refuses your token{}: run `hf auth login`, or correct HF_TOKEN",
+        quote(.message)
+    )]
+    TokenRefused {
+        /// The hub's URL.
+        endpoint: String,
+        /// The hub's reason.
+        message: Option<Box<str>>,
     },
     /// The repository has neither an ONNX export nor a checkpoint.
     #[error(
@@ -88,7 +102,9 @@ pub enum HubError {
     #[error("the repository has no such file: check the path after the colon")]
     NoFile,
     /// The model is in no cache, and must not be downloaded.
-    #[error("HF_HUB_OFFLINE is set: unset it to get what is not in the cache")]
+    #[error(
+        "HF_HUB_OFFLINE or TRANSFORMERS_OFFLINE is set: unset it to get what is not in the cache"
+    )]
     Offline,
     /// The hub is unreachable, and the cache of the Hugging Face libraries lacks a file.
     #[error(
@@ -97,13 +113,19 @@ pub enum HubError {
     )]
     IncompleteCache,
     /// The hub responded with an unexpected status.
-    #[error("{endpoint} returned {status}: try again later")]
+    #[error(
+        "{endpoint} returned {status}{}: {}",
+        quote(.message),
+        if is_transient(*.status) { "try again later" } else { "check your account there" }
+    )]
     Status {
         /// The hub's URL.
-        endpoint: String,
+        endpoint: Box<str>,
         /// The HTTP status.
         status: StatusCode,
-        /// The delay in the response's `Retry-After` header.
+        /// The hub's reason.
+        message: Option<Box<str>>,
+        /// The pause that the response asks for.
         retry_after: Option<Duration>,
     },
     /// A file exceeds its size limit.
@@ -151,13 +173,19 @@ pub enum HubError {
     Interrupted(#[from] Interrupted),
 }
 
+fn quote(message: &Option<Box<str>>) -> String {
+    message.as_ref().map(|message| format!(" ({message})")).unwrap_or_default()
+}
+
+fn is_transient(status: StatusCode) -> bool {
+    status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
+}
+
 impl HubError {
     /// Returns whether the hub was reached, and a retry may succeed.
     pub(super) fn is_transient(&self) -> bool {
         match self {
-            HubError::Status { status, .. } => {
-                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
-            }
+            HubError::Status { status, .. } => is_transient(*status),
             HubError::Broken(_) => true,
             _ => false,
         }

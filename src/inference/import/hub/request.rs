@@ -15,6 +15,7 @@ use super::digest::FileDigest;
 use super::{HubError, POLL_PERIOD, parse_commit, settings};
 
 const REDIRECTS_MAX: usize = 10;
+const MESSAGE_CHARS_MAX: usize = 300;
 /// The retries of a request, whose pauses add up to about 17 s.
 const RETRIES: u32 = 5;
 /// The user is told of a pause that is at least this long.
@@ -141,21 +142,41 @@ fn explain(error: ureq::Error) -> HubError {
 /// Returns `response` if it has the file or a redirect, and `None` if the file does not exist.
 fn check_status(response: Response<ureq::Body>) -> Result<Option<Response<ureq::Body>>, HubError> {
     let endpoint = settings::redacted_endpoint();
-    let error_code = response.headers().get("x-error-code");
-    match (response.status(), error_code.map(|error_code| error_code.as_bytes())) {
+    let header = |name| response.headers().get(name)?.to_str().ok();
+    let message =
+        header("x-error-message").map(|text| format!("{text:.MESSAGE_CHARS_MAX$}").into());
+    match (response.status(), header("x-error-code")) {
         (StatusCode::OK | StatusCode::PARTIAL_CONTENT, _) => Ok(Some(response)),
         (status, _) if status.is_redirection() => Ok(Some(response)),
-        (StatusCode::NOT_FOUND, None | Some(b"EntryNotFound")) => Ok(None),
-        (_, Some(b"GatedRepo")) => Err(HubError::Gated { endpoint }),
+        (StatusCode::NOT_FOUND, None | Some("EntryNotFound")) => Ok(None),
+        (_, Some("GatedRepo")) => Err(HubError::Gated { endpoint, message }),
+        // Without a token, the hub denies that a private repository exists, in misleading words.
+        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, code)
+            if code != Some("RepoNotFound") && message.is_some() && settings::token().is_some() =>
+        {
+            Err(HubError::TokenRefused { endpoint, message })
+        }
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND, _) => {
             Err(HubError::NoRepository { endpoint })
         }
         (status, _) => Err(HubError::Status {
-            endpoint,
+            endpoint: endpoint.into(),
             status,
-            retry_after: dlc_http_client::retry_after(response.headers()),
+            message,
+            retry_after: header("ratelimit")
+                .filter(|_| status == StatusCode::TOO_MANY_REQUESTS)
+                .and_then(rest_of_window)
+                .or_else(|| dlc_http_client::retry_after(response.headers())),
         }),
     }
+}
+
+/// Returns when the hub admits requests again, from a header such as `"resolvers";r=0;t=55`.
+fn rest_of_window(rate_limit: &str) -> Option<Duration> {
+    let seconds = rate_limit.split([';', ',']).find_map(|part| part.trim().strip_prefix("t="))?;
+    // The hub has rounded the seconds down.
+    let seconds = seconds.parse::<u64>().ok()?.saturating_add(1);
+    Some(Duration::from_secs(seconds).min(dlc_http_client::RETRY_AFTER_MAX))
 }
 
 /// The retries of one request to the hub.
@@ -178,9 +199,13 @@ impl Retries {
         let Some(pause) = self.0.next_pause(retry_after) else { return Err(error) };
         if pause >= ANNOUNCED_PAUSE {
             let seconds = pause.as_secs_f64();
-            progress::notice(&format!(
-                "a request to the hub has failed: retrying in {seconds:.0} s"
-            ));
+            let cause = match error {
+                HubError::Status { status: StatusCode::TOO_MANY_REQUESTS, .. } => {
+                    "the hub limits the rate of requests"
+                }
+                _ => "a request to the hub has failed",
+            };
+            progress::notice(&format!("{cause}: retrying in {seconds:.0} s"));
         }
         let interruptible = Interruptible::begin();
         let end = Instant::now() + pause;

@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dlc_os::dirs;
+use configparser::ini::Ini;
+use dlc_os::dirs::{self, expanded_variable};
 use dlc_types::source::address::redact;
 
 const ENDPOINT: &str = "https://huggingface.co";
@@ -16,7 +17,7 @@ fn variable(name: &str) -> Option<String> {
 
 fn home() -> Option<PathBuf> {
     let default = || Some(dirs::user_dir("XDG_CACHE_HOME", ".cache")?.join("huggingface"));
-    variable("HF_HOME").map(PathBuf::from).or_else(default)
+    expanded_variable("HF_HOME").or_else(default)
 }
 
 /// Returns the hub's URL, without a final slash.
@@ -29,28 +30,43 @@ pub(super) fn redacted_endpoint() -> String {
     redact(&endpoint())
 }
 
+fn is_true(value: Option<String>) -> bool {
+    ["1", "on", "yes", "true"].contains(&value.unwrap_or_default().to_lowercase().as_str())
+}
+
 pub(super) fn is_offline() -> bool {
-    let value = variable("HF_HUB_OFFLINE").unwrap_or_default().to_lowercase();
-    ["1", "on", "yes", "true"].contains(&value.as_str())
+    is_true(variable("HF_HUB_OFFLINE").or_else(|| variable("TRANSFORMERS_OFFLINE")))
 }
 
-/// Returns `HF_TOKEN`, or else the token that `hf auth login` has saved.
+/// Returns the token of `HF_PROFILE`, or else of a variable, or else the one that `hf auth login`
+/// has saved.
 pub(super) fn token() -> Option<String> {
-    let token = variable("HF_TOKEN").or_else(read_saved_token)?;
-    Some(token.trim().to_string()).filter(|token| !token.is_empty())
+    if is_true(variable("HF_HUB_DISABLE_IMPLICIT_TOKEN")) {
+        return None;
+    }
+    let token = match variable("HF_PROFILE") {
+        Some(profile) => read_token_of(&profile),
+        None => variable("HF_TOKEN")
+            .or_else(|| variable("HUGGING_FACE_HUB_TOKEN"))
+            .or_else(|| std::fs::read_to_string(token_path()?).ok()),
+    };
+    Some(token?.trim().to_string()).filter(|token| !token.is_empty())
 }
 
-fn read_saved_token() -> Option<String> {
-    let path = match variable("HF_TOKEN_PATH") {
-        Some(path) => PathBuf::from(path),
-        None => home()?.join("token"),
-    };
-    std::fs::read_to_string(path).ok()
+fn token_path() -> Option<PathBuf> {
+    expanded_variable("HF_TOKEN_PATH").or_else(|| Some(home()?.join("token")))
+}
+
+fn read_token_of(profile: &str) -> Option<String> {
+    let mut tokens = Ini::new_cs();
+    tokens.load(token_path()?.with_file_name("stored_tokens")).ok()?;
+    tokens.get(&format!("oauth-{profile}"), "hf_token")
 }
 
 /// Returns the directory into which transformers and timm download.
 pub(super) fn library_cache() -> Option<PathBuf> {
-    variable("HF_HUB_CACHE").map(PathBuf::from).or_else(|| Some(home()?.join("hub")))
+    let chosen = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(expanded_variable);
+    chosen.or_else(|| Some(home()?.join("hub")))
 }
 
 /// Returns how long a request may go without data.

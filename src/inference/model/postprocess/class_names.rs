@@ -18,10 +18,12 @@ pub struct ClassNames<'a> {
     labels: HashSet<&'a str>,
     /// The label with each first name, or `None` if different labels share that name.
     by_first_name: HashMap<String, Option<&'a str>>,
+    /// The labels in the model's order, if a class number may stand for one.
+    by_index: &'a [String],
 }
 
 impl<'a> ClassNames<'a> {
-    /// Indexes a model's `labels`. A model without labels predicts the numbers of its classes.
+    /// Indexes some of a model's `labels`. A model without labels predicts the numbers of its classes.
     pub fn new(labels: impl IntoIterator<Item = &'a String>) -> ClassNames<'a> {
         let labels: HashSet<&str> = labels.into_iter().map(String::as_str).collect();
         let mut by_first_name = HashMap::new();
@@ -29,14 +31,23 @@ impl<'a> ClassNames<'a> {
             let entry = by_first_name.entry(first_name(label));
             entry.and_modify(|shared| *shared = None).or_insert(Some(*label));
         }
-        ClassNames { labels, by_first_name }
+        ClassNames { labels, by_first_name, by_index: &[] }
+    }
+
+    /// Indexes all `labels` of a model, in its order. A class number then counts as an index, unless
+    /// some label is a number itself.
+    pub fn of_model(labels: &'a [String]) -> ClassNames<'a> {
+        let has_numbers = labels.iter().any(|label| class_number(label).is_some());
+        ClassNames { by_index: if has_numbers { &[] } else { labels }, ..ClassNames::new(labels) }
     }
 
     /// Returns the model's label for the true label `truth`, or `None` if it lacks that class.
     pub fn find<'b>(&'b self, truth: &'b str) -> Option<&'b str> {
         if self.labels.is_empty() {
-            let is_number = truth.parse::<u32>().is_ok_and(|number| number.to_string() == truth);
-            return is_number.then_some(truth);
+            return class_number(truth).map(|_| truth);
+        }
+        if let Some(label) = class_number(truth).and_then(|index| self.by_index.get(index)) {
+            return Some(label);
         }
         let mut synonyms = IMAGENET.get(truth).into_iter().flat_map(|names| names.split('|'));
         self.find_by_name(truth).or_else(|| synonyms.find_map(|name| self.find_by_name(name)))
@@ -55,6 +66,10 @@ impl<'a> ClassNames<'a> {
     }
 }
 
+fn class_number(text: &str) -> Option<usize> {
+    text.parse::<usize>().ok().filter(|number| number.to_string() == text)
+}
+
 /// Returns the first of the synonyms in `label`, with spaces between its words.
 fn first_name(label: &str) -> String {
     // The lists of Caffe and of the ONNX model zoo put the WordNet id before the synonyms.
@@ -71,7 +86,7 @@ mod tests {
 
     fn find(labels: &[&str], truth: &str) -> Option<String> {
         let labels = Vec::from_iter(labels.iter().map(|label| label.to_string()));
-        ClassNames::new(&labels).find(truth).map(String::from)
+        ClassNames::of_model(&labels).find(truth).map(String::from)
     }
 
     #[test]
@@ -98,6 +113,13 @@ mod tests {
         assert_eq!(find(&labels, "crane"), None);
         assert_eq!(find(&["crane bird", "crane"], "n02012849").as_deref(), Some("crane bird"));
         assert_eq!(find(&["crane"], "n02012849").as_deref(), Some("crane"));
+    }
+
+    #[test]
+    fn a_number_is_an_index_unless_the_model_has_numbers_as_labels() {
+        assert_eq!(find(&["cat", "dog"], "1").as_deref(), Some("dog"));
+        assert_eq!([find(&["cat", "dog"], "2"), find(&["5", "7"], "1")], [None, None]);
+        assert_eq!(find(&["1", "0"], "1").as_deref(), Some("1"));
     }
 
     #[test]

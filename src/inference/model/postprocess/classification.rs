@@ -301,7 +301,7 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row], labels: &[String]) -> Accuracy 
     if !spec.kind.is_classifier() {
         return accuracy;
     }
-    let names = ClassNames::new(labels);
+    let names = ClassNames::of_model(labels);
     let mut truths = HashSet::new();
     for row in rows {
         let Some(truth) = &row.truth else { continue };

@@ -85,7 +85,7 @@ pub(crate) fn mistakes<'a>(
     let mut lines = String::new();
     for Mistake { image, truth, label, confidence } in mistakes.into_iter().take(MISTAKES_SHOWN_MAX)
     {
-        let file = dlc_types::source::address::redact(&image.file);
+        let file = dlc_types::source::address::redact_url(&image.file);
         let line =
             format!("{file}: {truth}, predicted {label} ({})", percent(f64::from(*confidence)));
         lines += &format!("\n  {}", single_line(&line));
@@ -100,7 +100,7 @@ pub(crate) fn conflicts(conflicts: &[Conflict]) -> Option<String> {
     }
     let mut text = format!("{} images have a copy with another label, such as:", conflicts.len());
     for Conflict { file, truth } in conflicts.iter().take(MISTAKES_SHOWN_MAX) {
-        let file = dlc_types::source::address::redact(file);
+        let file = dlc_types::source::address::redact_url(file);
         text += &format!("\n  {}", single_line(&format!("{file}: {truth}")));
     }
     Some(text)

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use dlc_client::datasets::TemporaryDataset;
 use dlc_client::jobs::Unshared;
 use dlc_client::{Client, ClientError, ErrorKind, datasets, jobs};
-use dlc_datasets::{Labels, ResultTable, SavedTable, Source};
+use dlc_datasets::{ResultTable, SavedTable, Source};
 use dlc_messages::client::Refusal;
 use dlc_os::progress;
 use dlc_os::terminal::{counted, notice};
@@ -294,11 +294,6 @@ fn list_images(
 ) -> Result<Dataset, CommandError> {
     let name = join_glob(directory, selection.glob.as_deref());
     let images = TemporaryDataset::list(directory, selection).map_err(ClientError::from)?;
-    if let Ok(root) = Root::local(directory.as_ref())
-        && let Err(error) = Labels::load(Arc::new(root))
-    {
-        progress::notice(&format!("warning: the images get no true labels: {error}"));
-    }
     if images.is_empty() {
         return Err(LocalDatasetError::NoImages(dataset.into()).into());
     }

@@ -205,11 +205,13 @@ fn read_once(
     }
     let unreadable = |error| PromptUsageError::Unreadable(subject, path.into(), error);
     let file = std::fs::File::open(path).map_err(unreadable)?;
-    let text = io::read_to_string(file.take(FILE_BYTES_MAX + 1)).map_err(unreadable)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
+    let mut limited = file.take(FILE_BYTES_MAX + 1);
+    let text = dlc_os::text::read(&mut limited);
+    if limited.limit() == 0 {
         return Err(unreadable(io::ErrorKind::FileTooLarge.into()));
     }
-    Ok(known.get_or_init(|| text.trim_start_matches('\u{feff}').into()).clone())
+    let text = text.map_err(unreadable)?;
+    Ok(known.get_or_init(|| text).clone())
 }
 
 /// Refuses the options that concern only the models that dlc runs itself.

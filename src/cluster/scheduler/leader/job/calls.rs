@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use dlc_messages::scheduler::{FinishedTask, JobCommand, TaskReport};
-use dlc_types::calls::Usage;
 use dlc_types::failure::LoadFailure;
 use dlc_types::metrics::stages::{Stage, StageTimes};
 use dlc_types::{InputSet, NodeId, Time};
@@ -35,7 +34,6 @@ pub(super) struct NodeCalls {
     waiting_since: Option<Time>,
     // Only a task with rows goes into the log. It carries these figures of the tasks before it.
     unlogged_stages: StageTimes,
-    unlogged_usage: Usage,
 }
 
 impl ActiveJob {
@@ -101,15 +99,25 @@ impl ActiveJob {
         let elapsed = now.since(calls.waiting_since.unwrap_or(task.dispatched()));
         calls.room = report.calls.room as usize;
         calls.waiting_since = (!report.unfinished.is_empty()).then_some(now);
-        calls.unlogged_usage.add(report.calls.usage);
+        self.unlogged_usage.add(report.calls.usage);
         calls.unlogged_stages.merge(&report.stages);
         calls.unlogged_stages.add(Stage::Waiting, elapsed.saturating_sub(report.stages.total()));
         if !finished.held.inputs.is_empty() {
             finished.stages = std::mem::take(&mut calls.unlogged_stages);
-            finished.usage = Some(std::mem::take(&mut calls.unlogged_usage));
+            finished.usage = Some(std::mem::take(&mut self.unlogged_usage));
             finished.elapsed = report.calls.latency.as_nanos() as u64;
         }
         elapsed
+    }
+
+    /// Counts the calls of `node`, which is about to lose its lease, as lost. Some of them may still
+    /// have been in its queue.
+    pub(super) fn lose_calls(&mut self, node: &NodeId) {
+        if self.calls.remove(node).is_some()
+            && let Some(lease) = self.leases.of(node)
+        {
+            self.unlogged_usage.lost_calls += lease.unfinished().len() as u64;
+        }
     }
 
     /// Sets the timer for the next collection, and fails the job if all its servers refuse it.

@@ -1,4 +1,4 @@
-//! Decodes gzip and zstd, in bounded memory and in a time that is linear in the size of the file.
+//! Decodes gzip, zstd and UTF-16, in bounded memory and in a time that is linear in the file's size.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::Arc;
@@ -33,6 +33,8 @@ pub(in crate::shards) const SIGNATURE_BYTES: u64 = 16;
 pub(in crate::shards) enum Codec {
     Gzip,
     Zstd,
+    /// Text that becomes UTF-8. As with compression, the offsets in the result are not the file's.
+    Utf16,
 }
 
 impl Codec {
@@ -44,6 +46,7 @@ impl Codec {
     pub(in crate::shards) fn detect(start: &[u8]) -> Result<Option<Codec>, ContentError> {
         let unsupported = match start {
             [0x1f, 0x8b, ..] => return Ok(Some(Codec::Gzip)),
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => return Ok(Some(Codec::Utf16)),
             // The second is a skippable frame, with which `pzstd` begins.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
                 return Ok(Some(Codec::Zstd));
@@ -92,6 +95,7 @@ impl Decoder {
         };
         let output: Box<dyn Read + Send> = match codec {
             Codec::Gzip => Box::new(GzipMembers(Some(GzDecoder::new(input)))),
+            Codec::Utf16 => Box::new(dlc_os::text::reader(input)),
             Codec::Zstd => {
                 let mut decoder = zstd::Decoder::with_buffer(input).map_err(classify)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).map_err(classify)?;

@@ -22,8 +22,7 @@ pub(super) struct Head {
 impl Head {
     /// Reads from the start of the file.
     pub(super) fn read(records: &mut Records) -> Result<Head, ShardError> {
-        records.reader.offset = 0;
-        records.lines = 0;
+        records.rewind();
         let mut head = Head { first: Record::default(), others: Vec::new(), damage: None };
         if !records.read(&mut head.first)? {
             return Err(ContentError::NoRows.into());

@@ -28,16 +28,11 @@ impl LabelledLines {
     pub(super) fn split(&mut self, sample: Sample) -> Sample {
         let Content::Address(line) = &sample.content else { return sample };
         let Some((path, label)) = split_line(line) else { return sample };
-        if !self.has_labels && self.is_name_of_file(line) {
+        if !self.has_labels && address::names_local_file(&self.list, line) {
             return sample;
         }
         self.has_labels = true;
         Sample { truth: truth(label), ..Sample::bare(Content::Address(path.into())) }
-    }
-
-    fn is_name_of_file(&self, line: &str) -> bool {
-        let resolved = address::resolve(&self.list, line);
-        resolved.is_ok_and(|path| path.starts_with('/') && Path::new(&path).exists())
     }
 }
 

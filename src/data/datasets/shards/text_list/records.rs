@@ -1,7 +1,8 @@
 //! Splits text into lines, or into the records and fields of CSV.
 //!
-//! The dialect is that of Python's `csv` with `strict=True`. The crate `csv` has no such mode, and
-//! joins records without an error if a quote is misplaced. It does not limit their size either.
+//! The dialect is that of Python's `csv` with `strict=True`, but spaces may surround quotes. The
+//! crate `csv` joins records without an error if a quote is misplaced, and does not limit their
+//! size.
 
 use crate::content::{ContentError, LineError};
 use crate::shards::error::ShardError;
@@ -60,7 +61,9 @@ impl Record {
     }
 
     fn is_blank(&self) -> bool {
-        !self.has_quotes && self.check(1).is_ok() && self.bytes.trim_ascii().is_empty()
+        // pandas writes a missing value as `""` if it is the only one in its row.
+        let is_missing_value = self.has_quotes && self.field_count() == 1;
+        !is_missing_value && !self.is_too_large && self.bytes.trim_ascii().is_empty()
     }
 
     /// Returns whether the record has a run of NUL bytes that suggests an incompletely written
@@ -97,11 +100,14 @@ impl Record {
                 self.end_field();
                 return State::FieldStart;
             }
-            (State::AfterQuote, _) => return State::Invalid,
+            (State::AfterQuote | State::Closed, b' ') => return State::Closed,
+            (State::AfterQuote | State::Closed, _) => return State::Invalid,
             (State::FieldStart, b'"') if delimiter.is_some() => {
+                self.bytes.truncate(self.ends.last().copied().unwrap_or(0));
                 self.has_quotes = true;
                 return State::Quoted;
             }
+            (State::FieldStart, b' ') => State::FieldStart,
             _ => State::Unquoted,
         };
         if self.bytes.len() < RECORD_BYTES_MAX {
@@ -119,12 +125,15 @@ pub(super) fn too_large() -> LineError {
 
 #[derive(Clone, Copy, PartialEq)]
 enum State {
+    /// Before the first byte of a field that is no space.
     FieldStart,
     Unquoted,
     Quoted,
     /// After a quote in a quoted field. The quote ends the field, or is the first of an escaped
     /// pair.
     AfterQuote,
+    /// In the spaces after a quoted field.
+    Closed,
     Ended,
     Invalid,
 }
@@ -164,6 +173,18 @@ impl Records<'_> {
             return Err(record.error(cause).into());
         }
         Ok(false)
+    }
+
+    pub(super) fn rewind(&mut self) {
+        self.reader.offset = 0;
+        self.lines = 0;
+    }
+
+    /// Skips the records up to the one that begins on `line`, and that one too.
+    pub(super) fn skip_through(&mut self, line: u64) -> Result<(), ShardError> {
+        let mut record = Record::default();
+        while record.line < line && self.read(&mut record)? {}
+        Ok(())
     }
 
     /// Reads up to the end of the record or the file, or to the offset `limit`.

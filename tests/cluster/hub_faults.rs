@@ -121,7 +121,7 @@ fn a_refusal_has_the_reason_of_the_hub() {
         let home = tempfile::tempdir().unwrap();
         fs::create_dir_all(home.path().join(".cache/huggingface")).unwrap();
         fs::write(home.path().join(".cache/huggingface/token"), "hf_test").unwrap();
-        let (hub, _) = serve(&[Fault::Status(status)]);
+        let (hub, _offsets) = serve(&[Fault::Status(status)]);
         let message = text(&infer(home.path(), &hub, "some/bars:model.onnx").stderr);
         assert!(message.contains(expected), "{message}");
     }

@@ -7,7 +7,7 @@ use askama::filters::HtmlSafe;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_model::postprocess::maps::{Area, class_color};
-use dlc_types::source::address::{redact, redact_url};
+use dlc_types::source::address::redact;
 
 use super::captions::place_captions;
 use super::{Content, Tile};
@@ -91,11 +91,7 @@ impl Figure {
         palette: &mut Palette,
     ) -> Figure {
         let mut figure = Figure {
-            file: if tile.is_error() {
-                redact(&tile.image.file)
-            } else {
-                redact_url(&tile.image.file)
-            },
+            file: redact(&tile.image.file),
             error: None,
             thumbnail: thumbnail_of(tile),
             overlay: None,

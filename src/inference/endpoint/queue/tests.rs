@@ -32,6 +32,14 @@ struct Run {
     refusal: Option<String>,
 }
 
+impl Run {
+    fn record_refusal(&mut self, failure: &LoadFailure) {
+        if let LoadFailure::Refused(reason) = failure {
+            self.refusal = Some(reason.clone());
+        }
+    }
+}
+
 fn answer(values: Result<Vec<Value>, BadAnswer>) -> Reply {
     Reply::Answer(Answer { values, input_tokens: None, output_tokens: None })
 }
@@ -79,12 +87,8 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
         if collected.must_unload
             && let Err(failure) = queue.open(now + STEP, &job, &request)
         {
+            run.record_refusal(&failure);
             run.unloaded.get_or_insert((elapsed, failure));
-        }
-        if run.unloaded.is_some()
-            && let Err(LoadFailure::Refused(reason)) = queue.open(now + STEP, &job, &request)
-        {
-            run.refusal = Some(reason);
         }
         let is_late = |(since, _): &(Duration, _)| *since + RETURN_TIME_MAX < elapsed;
         let has_given_up = run.refusal.is_some() || run.unloaded.as_ref().is_some_and(is_late);
@@ -93,7 +97,8 @@ fn run_batches(count: u32, mut server: impl FnMut(&[Seen]) -> Vec<Reply>) -> Run
         }
         // The node has given up its calls, and gets their inputs again once it has loaded the
         // model.
-        if open.is_empty() && queue.open(now + STEP, &job, &request).is_ok() {
+        let mut reload = || queue.open(now + STEP, &job, &request);
+        if open.is_empty() && reload().inspect_err(|failure| run.record_refusal(failure)).is_ok() {
             open.extend(
                 (0..count)
                     .filter(|input| !run.results.contains(input) && !run.errors.contains(input)),

@@ -69,7 +69,8 @@ fn no_entry_is_taken_for_a_header_or_dropped_unnoticed() {
     assert_rows("l.csv", "file_name\n0001\n\"\"", &[], &["0001 ->", "empty"]);
     assert_rows("l.csv", "id,path\n", &[], &[]);
     assert_rows("l.txt", "a.png\0b.png\0", &[], &["NUL"]);
-    assert_rows("l.txt", b"\xff\xfea\0\n\0", &[], &["UTF-16"]);
+    assert_rows("l.txt", b"\xff\xfea\0\n\0", &[], &["a ->"]);
+    assert_rows("l.txt", b"a\0b\0\n\0", &[], &["unusual encoding"]);
     for (name, list, refusal) in [
         ("l.csv", "0001\n0002", "a header or an entry"),
         ("l.tsv", "a cat\thttps://h/1\n", "no header"),

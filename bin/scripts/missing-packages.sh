@@ -16,6 +16,7 @@ REQUIREMENTS=(
     mount:mount
     nft:nftables
     nsenter:util-linux
+    strace:strace
     useradd:passwd
 )
 

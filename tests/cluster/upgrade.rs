@@ -1,6 +1,5 @@
-//! Opens the data directories and the tables that the previous release has left in
-//! `data/fixtures/formats`, and refuses older data. `src/FORMATS.md` says how to add the data of a
-//! new release.
+//! Opens the data directories and the tables that each release has left in `data/fixtures/formats`.
+//! `src/FORMATS.md` says how to add the data of a new release.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,10 +15,11 @@ use dlc_types::{Digest, ModelName};
 use image::{Rgb, RgbImage};
 use serde_json::{Value, json};
 use test_support::onnx::{columns, save_model};
-use test_support::{Cluster, TIMEOUT, keyring, root, wait_until};
+use test_support::{Cluster, Process, TIMEOUT, dlc, keyring, root, skipped, wait_until};
 
 /// Tables and jobs store the absolute paths of their datasets, so all archives belong here.
 const DIRECTORY: &str = "/tmp/dlc-formats";
+const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 const NODE: &str = "n1";
 const IMAGES: u32 = 8;
 /// The number of the model's classes: one for each pixel column of an image.
@@ -205,13 +205,157 @@ fn read_all(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
+/// Returns the rows in a file of JSON Lines.
+fn read_rows(path: &Path) -> Vec<Value> {
+    let text = fs::read_to_string(path).unwrap();
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// A download checks each file against the digest that its release has recorded, and so do `fsck`
+/// and each read of a part.
 #[test]
-fn the_files_and_jobs_of_the_previous_release_are_usable() {
-    let workspace = Workspace::with_archive("0.4.0");
+fn the_files_and_jobs_of_each_release_are_usable() {
+    for release in RELEASES {
+        println!("release {release}");
+        let workspace = Workspace::with_archive(release);
+        let cluster = workspace.start();
+        check_files(&cluster);
+        check_job_resumes(&cluster);
+        check_results(&cluster);
+        assert_eq!(run(&cluster, "evaluate tables/stripes/")["correct"], IMAGES);
+        // Until then, that table was of an upload.
+        if release >= "0.5.0" {
+            check_table_continues(&cluster);
+        }
+    }
+}
+
+/// `tests/formats/write_archive.py` describes these archives.
+#[test]
+fn the_jobs_and_tables_of_shared_datasets_stay_whole() {
+    for release in &RELEASES[..3] {
+        println!("release {release}");
+        let workspace = Workspace::with_archive(&format!("{release}-shares"));
+        let cluster = workspace.start();
+        let expected = read_all(&workspace.path().join("expected"));
+        assert_eq!(expected.len(), 14);
+        for path in expected.keys() {
+            let job = path.file_stem().unwrap().display();
+            run(&cluster, &format!("results {job} {job}.jsonl"));
+            assert_eq!(read_rows(&cluster.dir.join(format!("{job}.jsonl"))), read_rows(path));
+        }
+        for job in [7, 8, 16, 17] {
+            finish_paused_job(&cluster, job);
+        }
+        // One release suffices, because this waits until the failed job's table lease has expired.
+        if *release == "0.1.0" {
+            assert_eq!(rerun(&cluster, "share/many --out tables/many/")[0], 600);
+        }
+        let rerun_all = |computed: [u32; 3]| {
+            let datasets = [
+                "share/images --out tables/files",
+                "share/shards/*.tar --keep txt --embeddings --out tables/shards",
+                "share/list.csv --keep note --top 2 --out tables/list",
+            ];
+            for (dataset, computed) in datasets.into_iter().zip(computed) {
+                // The model is imported again, as on a private node.
+                let summary = run(&cluster, &format!("infer model/net.onnx {dataset}/"));
+                assert_eq!([&summary["rows"], &summary["computed"]], [6, computed], "{dataset}");
+            }
+        };
+        rerun_all([0, 0, 0]);
+        RgbImage::new(8, 8).save(cluster.dir.join("share/images/blue/2.png")).unwrap();
+        rerun_all([1, 0, 1]);
+        assert_eq!(run(&cluster, "evaluate tables/files/")["correct"], 5);
+        assert_eq!(run(&cluster, "fsck")["corrupt"], 0);
+    }
+}
+
+/// The job must resume, or else fail with the command that continues it.
+fn finish_paused_job(cluster: &Cluster, job: u64) {
+    // It may have failed already.
+    cluster.dlc(NODE, &["resume", &job.to_string()]);
+    let ended = cluster.dlc(NODE, &["wait", &job.to_string()]);
+    let command = format!("`infer net {DIRECTORY}/share/many");
+    assert!(ended.status == 0 || ended.stderr.contains(&command), "{}", ended.stderr);
+}
+
+/// Release 0.1 had tiny models `siglip` and `backbone` in its model directory, and the probes
+/// `dropped` and `kept` on them. It was killed after these jobs:
+///
+/// | in the snapshot | in the log | job |
+/// |---|---|---|
+/// | 0 to 2 | 6 | a finished `train` or `classify` |
+/// | 3 | 8 | `infer` on a 12-bit image, with `kept` and with the user's `own/siglip.onnx` |
+/// | | 7 | `infer siglip stripes --out rows.jsonl` |
+/// | 4 | 9 | an unfinished `infer dropped` on a share, with one row |
+/// | 5 | 10 | an unfinished `classify` |
+#[test]
+fn a_model_without_its_backbone_keeps_its_files_and_its_results() {
+    let workspace = Workspace::with_archive("0.1.0-classify");
     let cluster = workspace.start();
-    check_files(&cluster);
-    check_job_resumes(&cluster);
-    check_results(&cluster);
+    for job in ["4", "5", "9", "10"] {
+        assert!(cluster.refused(NODE, &["wait", job]).contains("`infer"));
+    }
+    for job in [4, 9] {
+        assert_eq!(run(&cluster, &format!("results {job} {job}.csv --partial"))["rows"], 1);
+    }
+    run(&cluster, "results 7 again.jsonl");
+    let [again, recorded] = ["again.jsonl", "rows.jsonl"].map(|name| cluster.dir.join(name));
+    assert_eq!(read_rows(&again), read_rows(&recorded));
+    assert_eq!(run(&cluster, "wait 8")["warnings"], 1);
+    assert!(cluster.ok(NODE, &["models"]).contains("dropped"));
+    let refusal = cluster.refused(NODE, &["infer", "dropped", "stripes", "--out", "a.csv"]);
+    assert!(refusal.contains("train it again"), "{refusal}");
+    assert_eq!(run(&cluster, "infer kept stripes --out kept.csv")["job"], 11);
+}
+
+#[test]
+fn results_of_one_release_survive_in_the_snapshot_of_the_next() {
+    let workspace = Workspace::with_archive("0.2.0-compacted-by-0.3.0");
+    let cluster = workspace.start();
+    assert_eq!(run(&cluster, "evaluate 0")["correct"], IMAGES);
+}
+
+/// Runs a node that is killed before some thread's `count`th call of `syscall`. Returns `false` if
+/// it has instead become the coordinator, and has stored a file.
+fn is_killed_at(workspace: &Workspace, syscall: &str, count: u32) -> bool {
+    let cluster = Cluster::without_models(workspace.path());
+    let node = cluster.node_command(NODE, &["--join"]);
+    let mut traced = Command::new("strace");
+    // With this option, the node itself is the child process.
+    traced.arg("--daemonize");
+    traced.args(["--follow-forks", "--output=/dev/null", &format!("--trace={syscall}")]);
+    traced.arg(format!("--inject={syscall}:signal=KILL:when={count}"));
+    traced.arg(node.get_program()).args(node.get_args());
+    traced.envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let Ok(node) = Process::start(traced, &workspace.path().join("killed.log")) else {
+        return true;
+    };
+    dlc(node.addr, workspace.path(), &["put", "rows.jsonl", "new.jsonl"]).status != 0
+}
+
+#[test]
+fn a_crash_at_any_step_of_an_upgrade_loses_nothing() {
+    if Command::new("strace").arg("--version").output().is_err() {
+        return skipped("strace is missing");
+    }
+    for release in ["0.1.0", "0.5.0"] {
+        for syscall in ["fsync", "fdatasync"] {
+            for count in 1.. {
+                println!("release {release}, {syscall} {count}");
+                let workspace = Workspace::with_archive(release);
+                if !is_killed_at(&workspace, syscall, count) {
+                    assert!(count > 1, "the node has never called {syscall}");
+                    break;
+                }
+                let cluster = workspace.start();
+                check_files(&cluster);
+                check_job_resumes(&cluster);
+                check_results(&cluster);
+            }
+        }
+    }
 }
 
 /// The archive of release 0.4 has no share, so that release has also written `0.4.0-tables`:
@@ -224,7 +368,7 @@ fn the_files_and_jobs_of_the_previous_release_are_usable() {
 /// | 4, paused | `share/many`, which has 100 images | `many` |
 /// | 5, paused | `uploaded` | `unfinished-upload` |
 #[test]
-fn the_tables_of_the_previous_release_are_continued() {
+fn the_tables_and_a_paused_job_of_0_4_are_continued() {
     let workspace = Workspace::with_archive("0.4.0-tables");
     let removed = workspace.path().join("tables/stripes/_removed");
     let removed_before = read_all(&removed);
@@ -259,17 +403,19 @@ fn the_table_of_an_upload_is_readable_but_not_continued() {
 }
 
 #[test]
-fn an_older_data_directory_is_refused_and_unchanged() {
-    let workspace = Workspace::with_archive("0.4.0");
-    let data = workspace.path().join(NODE);
-    fs::write(data.join("format"), "dlc data directory, format 20\n").unwrap();
-    let before = read_all(&data);
-    let cluster = Cluster::without_models(workspace.path());
-    let output = cluster.node_command(NODE, &["--join"]).stdin(Stdio::null()).output().unwrap();
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
-    let refusal = String::from_utf8(output.stderr).unwrap();
-    assert!(refusal.contains("release 0.3") && refusal.contains("--data-dir"), "{refusal}");
-    assert!(read_all(&data) == before, "the data directory has changed");
+fn an_unknown_format_is_refused_and_unchanged() {
+    for (format, opener) in [(17, "the commit 7a3ce00a"), (24, "release 0.7")] {
+        let workspace = Workspace::with_archive("0.4.0");
+        let data = workspace.path().join(NODE);
+        fs::write(data.join("format"), format!("dlc data directory, format {format}\n")).unwrap();
+        let before = read_all(&data);
+        let cluster = Cluster::without_models(workspace.path());
+        let output = cluster.node_command(NODE, &["--join"]).stdin(Stdio::null()).output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        let refusal = String::from_utf8(output.stderr).unwrap();
+        assert!(refusal.contains(opener) && refusal.contains("--data-dir"), "{refusal}");
+        assert!(read_all(&data) == before, "the data directory has changed");
+    }
 }
 
 /// With `WRITE_FORMATS`, this also writes the archive of this version, unless that exists.

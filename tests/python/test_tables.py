@@ -135,7 +135,6 @@ def test_pruning_is_refused_where_it_has_no_meaning():
     write_images("images", 1, 2)
     assert "--prune" in run("images", "--prune", "--append", status=2)
     assert "--prune" in run("images", "--prune", out="rows.parquet", status=2)
-    assert "--prune" in run("images", "--allow-change", "size", status=2)
     run("images", "--append")
     Path("images/0.png").rename("images/2.png")
     assert "--append" in run("images", "--prune", status=1)

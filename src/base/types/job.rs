@@ -5,6 +5,8 @@
 
 use std::num::NonZero;
 
+use crate::migrations::DefaultScaleV5;
+use crate::migrations::IsMigratedV2;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::stored::{converted, since};
@@ -44,11 +46,12 @@ pub struct JobSpec {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The maximum number of inputs, counted in the order of the files and of the records in each.
     pub limit: Option<NonZero<u64>>,
-    /// Has no meaning. A field is stored at its position, so this field keeps the place of one that
-    /// no longer exists.
-    pub reserved: bool,
+    /// Whether the job was [migrated](crate::migrations) from a layout whose listing cannot continue.
+    #[serde(deserialize_with = "converted::<3, IsMigratedV2, _, _>")]
+    pub is_migrated: bool,
     /// What the job's parts record about its first model. It is `None` if the client could not read
     /// the model's manifest.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub model_record: Option<Box<ModelRecord>>,
     /// The node through which the job was submitted, which the coordinator fills in. It is the node
     /// most likely to see the dataset as the user does, so it lists the dataset if it can.
@@ -110,16 +113,22 @@ pub struct OutputSpec {
     /// An SDFS file with the linear head for zero-shot labels, which is too large for the log.
     pub parameters: Option<FileRef>,
     /// Whether JPEG files are never decoded at a reduced scale.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub is_full_decode: bool,
     /// How each image is cut into tiles for a detector, or `None` if it is not cut.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub tiling: Option<Tiling>,
     /// The task of the model that runs on each box. See [`OutputSpec::of_crops`].
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub each_box: Option<OutputKind>,
     /// One struct column for each model of `--also`, in the order of the models in the manifest.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub also: Vec<ExtraColumn>,
     /// Whether there is a struct column `metadata`, which describes the image's file.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub has_metadata: bool,
     /// Which extra field each detected box has, if any: a mask, keypoints or a rotated box.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub box_field: Option<BoxField>,
     /// The name and the type of each column that the answer of an endpoint fills.
     #[serde(deserialize_with = "since::<5, _, _>")]
@@ -128,7 +137,7 @@ pub struct OutputSpec {
     #[serde(deserialize_with = "since::<5, _, _>")]
     pub classes: Vec<String>,
     /// The scale of JPEG files, unless [`OutputSpec::is_full_decode`] is set.
-    #[serde(deserialize_with = "converted::<6, (), _, _>")]
+    #[serde(deserialize_with = "converted::<6, DefaultScaleV5, _, _>")]
     pub default_scale: DefaultScale,
     /// Whether the rows of an endpoint have the size of the image that it has got. A table that was
     /// begun without those columns continues without them.
@@ -151,13 +160,6 @@ impl DefaultScale {
     /// Returns whether a job with this `precision` decodes at a reduced scale.
     pub fn is_reduced(self, precision: Precision) -> bool {
         self == DefaultScale::Reduced || precision == Precision::Half
-    }
-}
-
-/// Converts from the layouts that have no such field.
-impl From<()> for DefaultScale {
-    fn from((): ()) -> DefaultScale {
-        DefaultScale::Reduced
     }
 }
 
@@ -259,7 +261,7 @@ impl JobSpec {
             weight: 1,
             idempotency_key: None,
             limit: None,
-            reserved: false,
+            is_migrated: false,
             model_record: None,
             client_node: None,
         }

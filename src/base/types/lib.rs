@@ -36,6 +36,7 @@ mod input_set;
 pub mod job;
 mod member;
 pub mod metrics;
+pub mod migrations;
 pub mod model;
 mod model_names;
 mod name_error;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use crate::encoding::stored::since;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,7 @@ pub struct ModelKey {
     /// The digest of the model's manifest and weights.
     pub digest: Digest,
     /// The precision at which the model runs.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub precision: Precision,
 }
 
@@ -49,7 +51,7 @@ pub struct ModelIdentity {
     /// The commit on Hugging Face of the model of `--each-box`, if it came from there.
     pub each_box_commit: Option<HubCommit>,
     /// The commits of the models of `--also` that came from Hugging Face, by their columns.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "since::<3, _, _>")]
     pub also_commits: BTreeMap<String, HubCommit>,
 }
 

@@ -111,33 +111,3 @@ fn truncate(message: &mut String, bytes_max: usize) {
         message.push_str(ELLIPSIS);
     }
 }
-
-/// An [`Outcome`] as release 0.4 has stored it, when the same type was also a worker's report.
-#[derive(Deserialize)]
-#[expect(missing_docs, reason = "the conversion below says what each variant means now")]
-pub enum OutcomeV4 {
-    Row(RowBytes),
-    Error(String),
-    Unavailable(String),
-    Postponed(String),
-    Retained,
-    Unreadable(String),
-    Undecodable(String),
-}
-
-impl From<OutcomeV4> for Outcome {
-    fn from(old: OutcomeV4) -> Outcome {
-        match old {
-            OutcomeV4::Row(row) => Outcome::Row(row),
-            OutcomeV4::Error(reason) => Outcome::Error(reason),
-            OutcomeV4::Undecodable(reason) => Outcome::Undecodable(reason),
-            OutcomeV4::Unavailable(reason)
-            | OutcomeV4::Postponed(reason)
-            | OutcomeV4::Unreadable(reason) => Outcome::Unread(reason),
-            // The true label had changed, and the writer was to copy the earlier result.
-            OutcomeV4::Retained => {
-                Outcome::Unread("dlc was upgraded during the job: run the command again".into())
-            }
-        }
-    }
-}

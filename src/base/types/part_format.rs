@@ -50,9 +50,10 @@ pub struct StagingArea {
 }
 
 /// Where the file of a committed part is, and what it has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartKind {
     /// A part in SDFS. If the job has a destination, its writer copies the part there.
+    #[default]
     Stored,
     /// A part that a worker has staged in the destination. The writer adds it to the table by
     /// renaming it.

@@ -24,9 +24,11 @@ use std::fmt;
 use std::num::NonZero;
 use std::ops::Range;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
+use crate::migrations::MissingPartsV5;
+use crate::migrations::ModelIdentityV2;
+use crate::migrations::TableChangesV5;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +39,7 @@ pub use self::inspection::{
 };
 pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
 pub use self::signatures::without_signature;
-use crate::encoding::stored::converted;
+use crate::encoding::stored::{converted, since};
 use crate::job::DefaultScale;
 use crate::model::ModelIdentity;
 use crate::source::kept::KeptColumn;
@@ -62,18 +64,26 @@ pub struct PartsSpec {
     /// labels' embeddings, which differ between CPUs.
     pub labels: Option<Digest>,
     /// The properties of the job's model that determine its rows.
+    #[serde(deserialize_with = "converted::<3, ModelIdentityV2, _, _>")]
     pub model: ModelIdentity,
     /// The length of the embeddings, if the rows have embeddings and the model declares the length.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub embedding_length: Option<u32>,
     /// Whether this run and all later runs only add results, and never replace or remove any.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub is_appending: bool,
     /// What may differ from the earlier runs.
+    #[serde(deserialize_with = "converted::<6, TableChangesV5, _, _>")]
     pub allowed_changes: Vec<TableChange>,
     /// What the client has seen at the destination, if anything.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub landmark: Option<Landmark>,
     /// Whether this run removes the results of vanished inputs.
-    #[serde(deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    #[serde(deserialize_with = "since::<5, _, _>")]
     pub is_pruning: bool,
+    /// The digest of the model's files, by which a table without a [`ModelIdentity`] knows it.
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub files_digest: Option<Digest>,
 }
 
 /// A value of `--allow-change`.
@@ -85,15 +95,6 @@ pub enum TableChange {
     Model,
     /// The job may read another dataset than the earlier runs of the table did.
     Dataset,
-    /// Only the stored jobs of release 0.4 have this value, which has no effect any more.
-    #[schemars(skip)]
-    Size,
-}
-
-impl TableChange {
-    /// The answer to a request for [`TableChange::Size`].
-    pub const SIZE_IS_GONE: &str =
-        "a table no longer has a limit on its size: use --prune to remove results";
 }
 
 impl FromStr for TableChange {
@@ -103,7 +104,6 @@ impl FromStr for TableChange {
         match name {
             "model" => Ok(TableChange::Model),
             "dataset" => Ok(TableChange::Dataset),
-            "size" => Err(TableChange::SIZE_IS_GONE),
             _ => Err("use model or dataset"),
         }
     }
@@ -129,39 +129,18 @@ pub struct Opened {
     pub tag: SettingsTag,
     /// The input column and the kept columns of the parts of earlier runs, if there are such parts.
     pub earlier_columns: Option<SourceColumns>,
-    /// Empty, except in a log entry of release 0.4.
-    pub retired_lookup: RetiredLookup,
+    /// How many inputs of the job need no row. It is 0, except in a [migrated](crate::migrations)
+    /// entry.
+    pub unchanged: u64,
     /// The format in which earlier runs have read the same dataset. It keeps a stray file from
     /// changing which files of a directory are inputs.
     pub earlier_format: Option<Format>,
     /// The index of the run's root among the table's roots. See [`Identity::root_index`].
     pub root_index: u64,
-    /// A placeholder for a field of release 0.4, which nothing reads.
-    pub retired_replacements: Vec<(Range<u32>, u64)>,
     /// The scale with which the table was begun.
-    #[serde(deserialize_with = "converted::<6, (), _, _>")]
     pub default_scale: DefaultScale,
     /// Whether the table has the columns of [`has_sent_size`](crate::job::OutputSpec::has_sent_size).
-    #[serde(deserialize_with = "crate::encoding::stored::since::<6, _, _>")]
     pub has_sent_size: bool,
-}
-
-/// What release 0.4 has looked up in a table about a job's SDFS files. Such a job is now refused,
-/// but its log entries must still replay.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RetiredLookup {
-    /// A bitmap of the files that the job has left out.
-    #[serde(with = "crate::encoding::bytes")]
-    unchanged_files: Arc<[u8]>,
-    retained_files: Vec<u8>,
-    claimed: Vec<Range<u64>>,
-}
-
-impl RetiredLookup {
-    /// Returns the number of files that the job has left out, because they had rows.
-    pub fn unchanged_count(&self) -> u64 {
-        self.unchanged_files.iter().map(|byte| u64::from(byte.count_ones())).sum()
-    }
 }
 
 /// The columns of a dataset that a run reads, as its listing has resolved them. Later runs use the
@@ -186,14 +165,14 @@ pub struct PartsSummary {
     /// The digest of the names and sizes of all parts. See [`PartFile::fingerprint`].
     pub fingerprint: Digest,
     /// What the run has changed, if it has completed.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "since::<2, _, _>")]
     pub run: Option<Box<RunSummary>>,
     /// The size of all parts together.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "since::<3, _, _>")]
     pub bytes: u64,
     /// The [identities](crate::model::ModelRecord::identity) of up to two models that have computed
     /// results.
-    #[serde(default, deserialize_with = "crate::encoding::stored::since::<6, _, _>")]
+    #[serde(default, deserialize_with = "since::<6, _, _>")]
     pub models: Vec<String>,
 }
 
@@ -212,22 +191,20 @@ pub struct RunSummary {
     /// The results that stay because the run could not read their inputs, or may not replace them.
     pub stale: Tally,
     /// The number of results that stay although the dataset no longer has their inputs.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "since::<3, _, _>")]
     pub vanished: u64,
     /// Whether the table has `--append`, so that it is meant to have results of vanished inputs.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub is_appending: bool,
-    /// A count of release 0.4, which keeps the layout of its summaries. Nothing reads it.
-    #[serde(default)]
-    pub retired: u64,
     /// The parts that the manifest had listed, and that were missing.
-    #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    #[serde(default, deserialize_with = "converted::<6, MissingPartsV5, _, _>")]
     pub missing_parts: MissingParts,
     /// The first [`NAMES_MAX`](RunSummary::NAMES_MAX) files or shards that were not computed for
     /// the reason [`CHANGED_INPUT`]. `stale` counts their results.
-    #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    #[serde(default, deserialize_with = "since::<5, _, _>")]
     pub changed: Vec<String>,
     /// Why `--prune` has removed nothing, as a phrase that can follow "because".
-    #[serde(default, deserialize_with = "crate::encoding::stored::since::<5, _, _>")]
+    #[serde(default, deserialize_with = "since::<5, _, _>")]
     pub prune_refusal: Option<String>,
 }
 

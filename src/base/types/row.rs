@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::stored::{Stored, StoredFormat, converted};
-use crate::outcome::{Outcome, OutcomeV4, RowBytes};
+use crate::migrations::OutcomeV4;
+use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, hash};
 use crate::source::omissions::Tally;
 

@@ -14,6 +14,7 @@ mod thumbnails;
 use std::time::{Duration, Instant};
 
 use dlc_messages::client::{JobSummary, PublishedModel, ReadRequest, Refusal, Reply};
+use dlc_messages::model::Model;
 use dlc_messages::scheduler::JobCommand;
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess;
@@ -79,6 +80,8 @@ impl PreparedJob {
         if let SinkSpec::Parts(parts) = &mut spec.sink {
             parts.labels = labels.as_deref().map(digest_of_labels);
             parts.model = registry::identify(client, model)?;
+            let manifest = registry::read_manifest(client, model)?.digest_without_source();
+            parts.files_digest = Some(Model::digest_of(manifest, model.weights.blob.digest));
         }
         // Classification with default options needs no manifest, so such a job is accepted even
         // while the model's files cannot be read. Its parts then record no model.

@@ -29,6 +29,7 @@ mod data_directory;
 mod durable;
 mod error;
 mod journal;
+mod migrations;
 
 #[cfg(test)]
 pub(crate) use self::blobs::FREE_BYTES_MIN;

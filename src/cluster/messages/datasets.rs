@@ -55,6 +55,7 @@ pub struct DatasetEntry {
     pub truth: Option<String>,
     /// The local file for which this version stands in, if that file could not be uploaded as it
     /// is.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub original: Option<Original>,
 }
 
@@ -104,6 +105,7 @@ pub enum DatasetCommand {
         /// that the local directory lacks.
         labelled_files: u64,
         /// The local paths that jobs over the dataset report as skipped.
+        #[serde(deserialize_with = "since::<2, _, _>")]
         skipped: Skipped,
     },
     /// Deletes a dataset, any unfinished upload of it, and their files. If no dataset has this

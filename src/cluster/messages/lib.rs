@@ -33,6 +33,7 @@ mod frame;
 pub mod log;
 pub mod membership;
 pub mod metrics;
+pub mod migrations;
 pub mod model;
 pub mod peer;
 pub mod raft;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use dlc_types::encoding::stored::{Stored, StoredFormat};
+use crate::migrations::ChangeV5;
+use crate::migrations::MigratedChange;
+use dlc_types::encoding::stored::{Stored, StoredFormat, converted};
 use dlc_types::{RequestId, UploadedFile};
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +22,7 @@ pub struct LogCommand {
     /// The cluster's uptime when the command was proposed: a clock that survives leader changes.
     pub uptime: Duration,
     /// The change to apply.
+    #[serde(deserialize_with = "converted::<6, ChangeV5, _, _>")]
     pub change: Change,
 }
 
@@ -34,6 +37,8 @@ pub enum Change {
     Dataset(DatasetCommand),
     /// The start or the end of a client's attempt to add a model to the cluster.
     Publication(PublicationCommand),
+    /// A change that is never proposed, and results only from a migration.
+    Migrated(MigratedChange),
 }
 
 impl From<CatalogCommand> for Change {

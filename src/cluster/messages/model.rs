@@ -24,8 +24,8 @@ pub struct Model {
     pub task: OutputKind,
     /// The number of the model's labels; 0 for an embedding model.
     pub labels: u32,
-    /// The weights files of the models of `--each-box` and `--also`, in that order. Release 0.4 has
-    /// appended their content to `weights` instead.
+    /// The weights files of the models of `--each-box` and `--also`, in that order. If there are
+    /// none, `weights` has them all.
     #[serde(deserialize_with = "since::<5, _, _>")]
     pub further_weights: Vec<FileRef>,
 }

@@ -8,9 +8,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use dlc_types::encoding::stored::{Stored, StoredFormat};
+use dlc_types::encoding::stored::{Stored, StoredFormat, converted, since};
 use dlc_types::job::JobSpec;
 use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::migrations::JobSpecV1;
 use dlc_types::part_format::PartKind;
 use dlc_types::parts::{PartsSummary, VanishedWarning};
 use dlc_types::source::omissions::Tally;
@@ -62,7 +63,10 @@ impl RowSpan {
 
     /// Parses a name that begins with [`stored_parts_prefix`].
     pub fn parse(name: &FileName) -> Option<RowSpan> {
-        let fields = name.as_str().strip_suffix(".parquet")?.split('-').skip(1);
+        let Some(stem) = name.as_str().strip_suffix(".parquet") else {
+            return crate::migrations::span_of_segment(name);
+        };
+        let fields = stem.split('-').skip(1);
         let numbers: Vec<u32> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
         let [first, last, rows] = numbers.try_into().ok()?;
         Some(RowSpan { first, last, rows })
@@ -84,6 +88,7 @@ pub struct LoggedPart {
     /// How the rows compare with the ground truth.
     pub accuracy: Accuracy,
     /// Where the file is, and what it has.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub kind: PartKind,
 }
 
@@ -111,6 +116,7 @@ pub struct ResultSummary {
     /// The job that has computed the rows.
     pub job: JobId,
     /// The parameters of the job, which determine the columns.
+    #[serde(deserialize_with = "converted::<2, JobSpecV1, _, _>")]
     pub spec: JobSpec,
     /// The classes of the job's first model, in the model's order.
     pub labels: Vec<String>,

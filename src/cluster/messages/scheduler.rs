@@ -13,15 +13,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::migrations::InputRefV1;
 use dlc_types::calls::{CallReport, Usage};
-use dlc_types::encoding::stored::{converted, since};
+use dlc_types::encoding::stored::converted;
 use dlc_types::failure::LoadFailure;
 use dlc_types::input_result::InputFailure;
 use dlc_types::job::{Decoding, JobSpec, OutputSpec};
 use dlc_types::metrics::stages::StageTimes;
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
-use dlc_types::outcome::{Outcome, OutcomeV4, RowBytes};
+use dlc_types::outcome::{Outcome, RowBytes};
 use dlc_types::parts::{InspectionRequest, WriterStatus};
 use dlc_types::source::listing::{Access, ListedPage};
 use dlc_types::source::omissions::Tally;
@@ -43,7 +44,7 @@ use crate::scheduler::writer::{InspectionReply, LookupReply, LookupRequest, Writ
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum LoggedRow {
     /// The row itself, or its error.
-    Small(#[serde(deserialize_with = "converted::<5, OutcomeV4, _, _>")] Outcome),
+    Small(Outcome),
     /// A row that equals an earlier row of its job, except for its last four bytes, such as the
     /// confidence after the same label.
     Compressed {
@@ -77,7 +78,6 @@ pub struct FinishedTask {
     /// The arithmetic that the node has chosen for the job, if that choice has changed.
     pub choice: Option<ArithmeticChoice>,
     /// What the node's calls to an endpoint have used since its last task in the log.
-    #[serde(deserialize_with = "since::<5, _, _>")]
     pub usage: Option<Usage>,
 }
 
@@ -100,6 +100,7 @@ pub struct Canary {
     /// The index of the input in its job.
     pub index: u32,
     /// Where the image is. It is stored here because the log may have forgotten the input's split.
+    #[serde(deserialize_with = "converted::<2, InputRefV1, _, _>")]
     pub content: InputRef,
 }
 
@@ -122,9 +123,6 @@ pub enum JobCommand {
         /// The submission time. The leader overwrites the client's value with its own clock.
         at: WallTime,
     },
-    /// Does nothing, and is never logged. A variant is stored as its position, so this variant
-    /// keeps the place of a command that no longer exists.
-    Reserved,
     /// Records a part with rows of a job. Only the coordinator proposes it to the Raft log.
     CommitPart(LoggedPart),
     /// Removes the rows that depend on a lost file of a job: a part or a page. The inputs of those

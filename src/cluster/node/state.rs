@@ -4,9 +4,12 @@
 //! entry may change both catalog and jobs atomically. Outcomes are cached by request id, so a
 //! retried request is executed only once (Raft, section 8).
 
+mod migrations;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use self::migrations::OutcomesWeightV2;
 use dlc_messages::client::{JobStatus, Refusal};
 use dlc_messages::datasets::DatasetCommand;
 use dlc_messages::log::{Change, LogCommand};
@@ -21,7 +24,7 @@ use dlc_scheduler::state::{
 };
 use dlc_sdfs::Datasets;
 use dlc_sdfs::catalog::Catalog;
-use dlc_types::encoding::stored::{FormatError, Stored, StoredFormat};
+use dlc_types::encoding::stored::{FormatError, Stored, StoredFormat, converted};
 use dlc_types::failpoints::Failpoint;
 use dlc_types::job::{JobSpec, SourceSpec};
 use dlc_types::model::{FileRef, ModelKey};
@@ -103,6 +106,7 @@ pub struct ReplicatedState {
     /// The keys of `outcomes`, oldest first.
     outcome_order: VecDeque<RequestId>,
     /// The size of `outcomes`, where a put counts once per file and any other outcome counts once.
+    #[serde(deserialize_with = "converted::<3, OutcomesWeightV2, _, _>")]
     outcomes_weight: usize,
 }
 
@@ -150,6 +154,10 @@ impl ReplicatedState {
             Change::Catalog(change) => self.apply_catalog(&change),
             Change::Job(change) => self.apply_job(change),
             Change::Dataset(change) => self.apply_dataset(change),
+            Change::Migrated(change) => {
+                self.apply_migrated(change);
+                Ok(ApplyOutcome::Done)
+            }
             Change::Publication(change) => {
                 let applied = self.publications.apply(change);
                 self.delete_unneeded_model_files();
@@ -289,7 +297,6 @@ impl ReplicatedState {
             JobCommand::Submit { spec, at } => {
                 return self.submit(*spec, at).map(ApplyOutcome::Submitted);
             }
-            JobCommand::Reserved => {}
             JobCommand::AddSplits(splits) => {
                 splits.into_iter().for_each(|split| self.add_split(split))
             }
@@ -528,7 +535,6 @@ impl ReplicatedState {
                 prefix,
                 originals: uploaded.originals.clone(),
                 skipped: uploaded.skipped.clone(),
-                ..Default::default()
             });
         }
         let blobs = self.catalog.matching(dataset).map_err(|error| {

@@ -191,8 +191,7 @@ fn orders(ctx: &Context, job: &Job) -> Option<WriterOrders> {
     if writing.writer.as_ref() != Some(&ctx.me.node) {
         return None;
     }
-    // A job of release 0.4 over SDFS files gets no writer, and the coordinator fails it.
-    let listing = job.inputs.listing()?;
+    let listing = job.inputs.listing().filter(|_| job.obstacle().is_none())?;
     let goal = if job.is_aborted() && !job.has_unsealed_rows() {
         // An aborted job gets here only once all its computed rows are in parts.
         Goal::Abandon

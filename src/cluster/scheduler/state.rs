@@ -13,9 +13,9 @@ mod estimate;
 mod held_rows;
 mod inputs;
 mod job;
-mod job_v4;
 pub(crate) mod latency;
 mod listing;
+mod migrations;
 mod pace;
 mod prefixes;
 mod rows;
@@ -31,11 +31,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dlc_messages::client::{JobStatus, Refusal};
+use dlc_messages::migrations::ModelV1;
 use dlc_messages::model::Model;
 use dlc_messages::results::LoggedPart;
 use dlc_messages::scheduler::splits::LoggedSplit;
 use dlc_messages::scheduler::writer::WriterEvent;
 use dlc_messages::scheduler::{FinishedTask, JobControl};
+use dlc_types::encoding::stored::converted;
 use dlc_types::job::{IdempotencyKey, JobSpec};
 use dlc_types::source::address::is_below;
 use dlc_types::{BlobId, InputSet, JobId, ModelName, NodeId, WallTime};
@@ -71,6 +73,7 @@ pub const MODELS_MAX: usize = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelVersion {
     /// The model's files, digest and metadata.
+    #[serde(deserialize_with = "converted::<2, ModelV1, _, _>")]
     pub model: Model,
     /// Number of models that were published earlier under this name.
     pub version: u64,

@@ -43,8 +43,10 @@ pub struct Dataset {
     bytes: u64,
     /// The local files that were unreadable or whose names SDFS cannot hold, by the blob that was
     /// uploaded in their place.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that the upload has skipped, which jobs over this dataset report.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub skipped: Skipped,
     #[serde(deserialize_with = "since::<6, _, _>")]
     origin: Option<UploadOrigin>,

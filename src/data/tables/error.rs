@@ -29,12 +29,6 @@ pub(crate) enum WriteError {
     )]
     UnknownVersion { found: u32, supported: u32 },
     #[error(
-        "release 0.3 or an earlier release has begun it, and this release continues only the tables \
-         that 0.4 or a later release has begun. Its rows are unchanged, and stay readable: continue \
-         it with release 0.4, or choose another directory for --out"
-    )]
-    Outdated,
-    #[error(
         "it is inside the table {0}, whose readers would get its rows too: choose a directory \
          beside that for --out"
     )]
@@ -171,7 +165,6 @@ impl WriteError {
             WriteError::Foreign(_)
             | WriteError::ForeignManifest
             | WriteError::UnknownVersion { .. }
-            | WriteError::Outdated
             | WriteError::Nested(_)
             | WriteError::OtherModel(_)
             | WriteError::OtherColumns(_)

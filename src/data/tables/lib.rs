@@ -70,6 +70,7 @@ mod environment;
 mod error;
 mod inspection;
 mod maintenance;
+mod migrations;
 mod orders;
 pub mod part;
 mod settings;

@@ -25,6 +25,7 @@ pub(crate) mod index;
 pub(crate) mod part_reader;
 pub(crate) mod stored_index;
 
+use crate::migrations::{self, PartIndexV1};
 use dlc_types::encoding::stored::decode_untrusted;
 use dlc_types::job::OutputSpec;
 use dlc_types::model::ModelRecord;
@@ -52,12 +53,9 @@ const _: () = assert!(4 * PART_BYTES <= PART_BYTES_MAX);
 const INDEX_BYTES_MAX: usize = 128 << 20;
 /// The maximum size of an [`IndexStart`], whose column types take several times that in memory.
 const INDEX_START_BYTES_MAX: usize = 4 << 20;
-const MAGIC: [u8; 8] = *b"dlcpart5";
+const MAGIC: [u8; 8] = *b"dlcpart6";
 /// dlc's own magic number for a part in SDFS, which has a [`StoredIndex`].
 const STORED_MAGIC: [u8; 8] = *b"dlcrows3";
-/// dlc's own magic number for a part of release 0.4. Such a file stays as it is until its rows
-/// change.
-const MAGIC_OF_0_4: [u8; 8] = *b"dlcpart4";
 /// The offset of the header, which follows Parquet's `PAR1`.
 const HEADER_START: usize = 4;
 /// The offset of the index, which follows the 88 bytes of the encoded header.
@@ -88,7 +86,9 @@ impl Header {
     fn of_start(start: &[u8]) -> Result<Header, DamagedPart> {
         let header = start.get(HEADER_START..INDEX_START).and_then(|bytes| decode(bytes).ok());
         let header: Header = header.ok_or(DamagedPart::NoIndex)?;
-        if ![MAGIC, STORED_MAGIC, MAGIC_OF_0_4].contains(&header.magic) {
+        let is_of_table =
+            header.magic.starts_with(b"dlcpart") && migrations::is_known_version(header.version());
+        if !is_of_table && header.magic != STORED_MAGIC {
             return Err(DamagedPart::NoIndex);
         }
         // Anyone may have written the file, and these sizes decide how much of it is read.
@@ -128,7 +128,13 @@ impl Header {
     /// Returns the version of the index's layout, which is the last digit of the magic number.
     fn version(&self) -> u8 {
         let [.., digit] = self.magic;
-        digit - b'0'
+        digit.wrapping_sub(b'0')
+    }
+
+    /// Checks that the first fields of an index, which are `Start`, are small enough to decode.
+    fn check_start<Start: DeserializeOwned>(&self, bytes: &[u8]) -> Result<(), DamagedPart> {
+        let start = decode_untrusted::<Start, INDEX_START_BYTES_MAX>(self.version(), bytes);
+        start.map(drop).or(Err(DamagedPart::Changed))
     }
 
     /// Parses the index of a part of a table. The parts of a job without `--out DIR/` have another
@@ -137,15 +143,17 @@ impl Header {
         if self.magic == STORED_MAGIC {
             return Err(DamagedPart::NoIndex);
         }
-        decode_untrusted::<IndexStart, INDEX_START_BYTES_MAX>(self.version(), bytes)
-            .or(Err(DamagedPart::Changed))?;
-        let mut index: PartIndex = self.decode_index(bytes)?;
+        let mut index: PartIndex = if self.version() == 1 {
+            self.check_start::<(SourceColumns, Lengths)>(bytes)?;
+            self.decode_index::<PartIndexV1>(bytes)?.into()
+        } else {
+            self.check_start::<IndexStart>(bytes)?;
+            self.decode_index(bytes)?
+        };
         if !index.is_plausible() {
             return Err(DamagedPart::Changed);
         }
-        if self.magic == MAGIC_OF_0_4 {
-            index.revise_urls();
-        }
+        migrations::revise_urls(&mut index, self.version());
         Ok(index)
     }
 }
@@ -256,12 +264,6 @@ pub(crate) fn announced_index_bytes(start: &[u8]) -> u64 {
     Header::of_start(start).map_or(0, |header| header.index_bytes)
 }
 
-/// Returns whether a release before 0.4 has written the part that begins with `start`.
-pub(crate) fn is_outdated(start: &[u8]) -> bool {
-    let magic = start.get(HEADER_START..).and_then(|header| header.strip_prefix(b"dlcpart"));
-    matches!(magic, Some([b'1'..=b'3', ..]))
-}
-
 impl PartIndex {
     /// Returns the index of a whole `file`.
     ///
@@ -359,13 +361,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_url_in_an_index_of_release_0_4_matches_its_next_signature() {
+    fn a_url_in_a_migrated_index_matches_its_next_signature() {
         let identity = |signature: &str, truth: &str| {
             let url = format!("https://host/a.jpg?X-Amz-Signature={signature}");
             let file = ListedFile::new(url.clone(), Ok(Locator::Address(url.as_str().into())));
             ListedFile { truth: Some(truth.into()), ..file }.entry_identity(&url)
         };
-        // Release 0.4 has hashed the whole URL, so the stored revision is some other number.
+        // The stored revision is a hash of the whole URL.
         let rows = ["cat", "dog"].map(|truth| Row {
             index: 0,
             file: String::new(),
@@ -375,7 +377,7 @@ pub(crate) mod tests {
             identity: Some(Identity { revision: 7, ..identity("monday", truth) }),
         });
         let mut index = PartIndex::new(&rows, SourceColumns::default(), Lengths::None);
-        index.revise_urls();
+        migrations::revise_urls(&mut index, 4);
         let revised = Vec::from_iter(index.spans.iter().map(|span| span.first));
         assert_eq!(revised, [identity("tuesday", "cat"), identity("tuesday", "dog")]);
         assert_ne!(revised[0].revision, revised[1].revision);

@@ -26,7 +26,7 @@ pub(crate) struct Settings {
     /// round large numbers.
     tag: String,
     /// The dataset of the latest run.
-    dataset: String,
+    pub(crate) dataset: String,
     /// The format in which the latest dataset was read. It is unknown until a run has completed.
     pub(crate) dataset_format: Option<Format>,
     /// Whether any run has used `--append`, so that no result is replaced or removed.
@@ -35,7 +35,7 @@ pub(crate) struct Settings {
     pub(crate) has_several_datasets: bool,
     /// The directories to which the column `file` is relative. With `--append`, two roots may
     /// contain files with the same names.
-    roots: Vec<String>,
+    pub(crate) roots: Vec<String>,
     /// The index of the latest run's root in `roots`.
     root_index: usize,
 }
@@ -91,6 +91,7 @@ impl Settings {
         }
         let mut recipe = Recipe::new(spec, parts, self.recipe.default_scale);
         recipe.has_sent_size = self.recipe.has_sent_size;
+        crate::migrations::adopt_run(&mut self, &recipe, orders);
         self.change_recipe(recipe, parts)?;
 
         let (root, dataset) = normalize(orders);
@@ -165,7 +166,7 @@ impl Settings {
 
 /// Returns the directory of the job's dataset, and the canonical name by which datasets are
 /// compared.
-fn normalize(orders: &WriterOrders) -> (String, String) {
+pub(crate) fn normalize(orders: &WriterOrders) -> (String, String) {
     let spec = &orders.spec;
     match split_root(&spec.dataset).expect("the dataset of a table is read in place") {
         // Standard input is the same dataset in every working directory.

@@ -7,6 +7,7 @@
 
 mod detector;
 mod error;
+mod migrations;
 mod outputs;
 
 use std::path::Path;
@@ -266,6 +267,7 @@ impl Manifest {
         if version != MANIFEST_VERSION {
             return Err(ManifestError::UnknownVersion { path: path.into(), version });
         }
+        migrations::check_backbone(text, path)?;
         let manifest = parsed.map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
             let line = 1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count();

@@ -9,14 +9,11 @@ use std::cell::Cell;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::Digest;
 use crate::encoding::binary::{DecodeError, decode_large, decode_start, encode};
 
 /// The version of the binary layout that this program writes. All kinds of stored values have this
 /// one version, because they have Rust types in common.
 pub const VERSION: u8 = 6;
-/// The oldest layout in which a [`Stored`] value is read.
-const OLDEST_VERSION: u8 = 4;
 
 thread_local! {
     /// The version that [`in_version`] is decoding. Serde has no parameter to pass it down.
@@ -73,11 +70,6 @@ where
     T::deserialize(deserializer)
 }
 
-/// Returns whether `bytes` are a [`Stored`] value that is too old to be read.
-pub fn is_outdated(bytes: &[u8]) -> bool {
-    matches!(bytes, [_, _, _, 1..OLDEST_VERSION, ..])
-}
-
 /// Identifies a kind of stored value.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredFormat {
@@ -93,22 +85,10 @@ pub enum FormatError {
     /// The value does not begin with the tag of the format with this name.
     #[error("it is not a {0}")]
     OtherContent(&'static str),
-    /// The value is older than any that this release reads.
-    #[error(
-        "it is a {} of release 0.{found}, which this release no longer reads: write out what you \
-         need with that release, or run the job again",
-        .format.name
-    )]
-    Outdated {
-        /// The kind of the value.
-        format: StoredFormat,
-        /// The version of the value, which is also the minor number of its release.
-        found: u8,
-    },
     /// The value has a version that this program does not know.
     #[error(
-        "it is a {} of version {found}, but this program reads version {VERSION}: use the release \
-         of dlc that wrote it, or a newer one",
+        "it is a {} of version {found}, but this program reads version {VERSION}: use release \
+         0.{found} of dlc, or a newer one",
         .format.name
     )]
     UnknownVersion {
@@ -132,25 +112,13 @@ pub trait Stored: Serialize + DeserializeOwned {
         encode(&(Self::FORMAT.tag, VERSION, self))
     }
 
-    /// Returns whether `digest` is the digest of this value, as this or an earlier release has
-    /// stored it. The type's layout must be the same in all of them.
-    fn has_digest(&self, digest: Digest) -> bool {
-        let digest_in = |version| Digest::of(&encode(&(Self::FORMAT.tag, version, self)));
-        (OLDEST_VERSION..=VERSION).rev().any(|version| digest == digest_in(version))
-    }
-
     /// Decodes the result of [`Stored::to_stored`], by this or an earlier release.
     ///
     /// # Errors
     /// The bytes are something else, have an unknown version, or are damaged.
     fn from_stored(bytes: &[u8]) -> Result<Self, FormatError> {
         match bytes.strip_prefix(&Self::FORMAT.tag).and_then(<[u8]>::split_first) {
-            Some((&version @ OLDEST_VERSION..=VERSION, body)) => {
-                Ok(in_version(version, || decode_large(body))?)
-            }
-            Some((&found @ 1..OLDEST_VERSION, _)) => {
-                Err(FormatError::Outdated { format: Self::FORMAT, found })
-            }
+            Some((&version @ 1..=VERSION, body)) => Ok(in_version(version, || decode_large(body))?),
             Some((&found, _)) => Err(FormatError::UnknownVersion { format: Self::FORMAT, found }),
             None => Err(FormatError::OtherContent(Self::FORMAT.name)),
         }
@@ -178,20 +146,6 @@ mod tests {
         let counts = Counts { new: 3, old: 7 };
         assert_eq!(decode_large::<Counts>(&encode(&counts)).unwrap(), counts);
         assert_eq!(Counts::from_stored(&counts.to_stored()).unwrap(), counts);
-    }
-
-    #[test]
-    fn a_value_from_before_the_previous_release_is_refused_with_advice() {
-        let error = Counts::from_stored(b"cnt\x03\x07").unwrap_err().to_string();
-        assert!(error.contains("count of release 0.3"), "{error}");
-    }
-
-    #[test]
-    fn a_value_matches_the_digest_that_the_previous_release_has_logged() {
-        let counts = Counts { new: 3, old: 7 };
-        assert!(counts.has_digest(Digest::of(b"cnt\x04\x03\x07")));
-        assert!(counts.has_digest(Digest::of(&counts.to_stored())));
-        assert!(!counts.has_digest(Digest::of(b"cnt\x04\x03\x08")));
     }
 
     #[test]

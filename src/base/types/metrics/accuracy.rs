@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::encoding::stored::converted;
+use crate::migrations::ClassSampleV1;
 use serde::{Deserialize, Serialize};
 
 use crate::Digest;
@@ -17,6 +19,7 @@ pub struct Accuracy {
     /// The number of rows that have a ground-truth label, including error rows.
     pub labelled: u64,
     /// A sample of the distinct ground-truth labels.
+    #[serde(deserialize_with = "converted::<2, ClassSampleV1, _, _>")]
     pub classes: ClassSample,
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::encoding::stored::since;
 use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
@@ -48,6 +49,7 @@ pub struct StageTimes {
     pub is_on_gpu: bool,
     /// The part of [`Stage::Inference`] that each extra model has taken, in microseconds.
     /// `None` if no time of such a model was recorded.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     extra_micros: Option<[u64; EXTRA_MODELS_MAX]>,
 }
 

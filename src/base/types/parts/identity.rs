@@ -1,5 +1,6 @@
 //! How a later run recognizes the input of a row.
 
+use crate::encoding::stored::since;
 use serde::{Deserialize, Serialize};
 
 use crate::{Digest, encode};
@@ -30,9 +31,11 @@ pub struct Identity {
     pub revision: u64,
     /// For an image file or an entry of a list, a hash of only the file's version, such as its size
     /// and modification time.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub content: u64,
     /// The stored form of [`Identity::kept_hash`] for an entry of a list, and of
     /// [`Identity::root_index`] for all other kinds. It tells apart rows with the same key.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub variant: u64,
 }
 

@@ -14,7 +14,9 @@ mod promotion;
 mod tests;
 mod types;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use crate::encoding::stored::converted;
+use crate::migrations::ExtentV5;
+use serde::{Deserialize, Serialize};
 
 pub use self::promotion::Extent;
 pub use self::types::{KeptField, KeptType, Representation, Slots, TimeUnit};
@@ -34,18 +36,8 @@ pub struct KeptColumn {
     /// The type that holds all values seen so far.
     pub kind: KeptType,
     /// Upper bounds on the column's integers, times and list lengths.
-    #[serde(serialize_with = "serialize_extent", deserialize_with = "deserialize_extent")]
+    #[serde(deserialize_with = "converted::<6, ExtentV5, _, _>")]
     pub extent: Extent,
-}
-
-/// The stored layout has an `Option` in the place of an extent.
-fn serialize_extent<S: Serializer>(extent: &Extent, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_some(extent)
-}
-
-/// Without an extent, any integer may occur, so that no wider type rounds a value.
-fn deserialize_extent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Extent, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or(Extent::of_integer(u64::MAX.into())))
 }
 
 /// Why a file's values do not fit the type of a kept column. The message is printed after the

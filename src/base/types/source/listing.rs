@@ -22,9 +22,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::migrations::ListedIdentityV5;
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::stored::{Stored, StoredFormat};
+use crate::encoding::stored::{Stored, StoredFormat, converted, since};
 use crate::failpoints::Failpoint;
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{Identity, IdentityKind, NamedIdentity, hash, without_signature};
@@ -136,6 +137,7 @@ pub enum Locator {
         /// The index of the row in the file.
         row: u64,
         /// The index of the image in its row, if the row has a list of images.
+        #[serde(deserialize_with = "since::<2, _, _>")]
         element: Option<u32>,
         /// The size of the image in bytes.
         bytes: u64,
@@ -198,14 +200,18 @@ pub struct Cursor {
     pub position: Arc<[u8]>,
     /// The size of the whole shard in bytes, or 0 for a cursor in the root. The scheduler uses it
     /// to group small shards into a shard batch.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub shard_bytes: u64,
     /// Whether the job's table has rows for some members of the shard, so that each member must be
     /// looked up.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub needs_lookup: bool,
     /// Roughly how many of the `shard_bytes` lie before the position.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub read_bytes: u64,
     /// Whether the shard's rows will replace the rows of another revision, so that its checksum
     /// must be verified before its first input is listed.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub needs_verification: bool,
 }
 
@@ -229,16 +235,14 @@ pub struct ListedFile {
     /// The input's encoded values of the columns [`Selection::kept`], if there are any.
     pub kept: Option<RowBytes>,
     /// The identity by which later runs recognize the input, if the job has `--out DIR/`.
+    #[serde(deserialize_with = "converted::<6, ListedIdentityV5, _, _>")]
     pub identity: Option<Identity>,
-    /// A flag of release 0.4, which keeps the layout and the digests of its pages. Nothing reads
-    /// it.
-    pub retired: bool,
 }
 
 impl ListedFile {
     /// Describes an input without a true label, kept values or an identity.
     pub fn new(key: String, locator: Result<Locator, String>) -> ListedFile {
-        ListedFile { key, truth: None, locator, kept: None, identity: None, retired: false }
+        ListedFile { key, truth: None, locator, kept: None, identity: None }
     }
 
     /// Returns the identity of this input as a list entry that resolves to `address`. The image at
@@ -382,11 +386,14 @@ pub struct Findings {
     /// The facts about the whole dataset. Only the first page of a job has them.
     pub survey: Option<Survey>,
     /// The types of the kept columns in this page. Empty if they do not widen the job's types.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub kept: Vec<KeptColumn>,
     /// For a page of the root, the estimated size of the shards after the page that the job must
     /// read. `None` while the node has not counted them all.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub unlisted_bytes: Option<u64>,
     /// Whether the page has only the error row of a shard of which nothing could be read.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub is_unreadable: bool,
 }
 

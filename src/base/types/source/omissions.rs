@@ -48,7 +48,7 @@ impl Tally {
         }
     }
 
-    fn add_group(&mut self, new: Group) {
+    pub(crate) fn add_group(&mut self, new: Group) {
         let is_full = self.0.len() >= CAUSES_MAX;
         match self.0.iter_mut().find(|group| words(&group.cause).eq(words(&new.cause))) {
             Some(group) => group.count += new.count,

@@ -2,6 +2,7 @@
 
 use std::num::NonZero;
 
+use crate::encoding::stored::since;
 use serde::{Deserialize, Serialize};
 
 use crate::model::FileRef;
@@ -33,8 +34,10 @@ pub struct Selection {
     /// [`Identity`](crate::parts::Identity).
     pub run: Option<Run>,
     /// The format of the shards that the listing has found, if the glob does not name a format.
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub detected: Option<Format>,
     /// The maximum number of inputs. See [`JobSpec::limit`](crate::job::JobSpec::limit).
+    #[serde(deserialize_with = "since::<2, _, _>")]
     pub limit: Option<NonZero<u64>>,
 }
 
@@ -48,9 +51,10 @@ pub struct Run {
     pub is_repeated: bool,
     /// The format in which earlier runs have read the dataset. See
     /// [`Opened::earlier_format`](crate::parts::Opened::earlier_format).
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub earlier_format: Option<Format>,
     /// Whether the job has `--prune`, and so must know of each place that may have lost its inputs.
-    #[serde(deserialize_with = "crate::encoding::stored::since::<6, _, _>")]
+    #[serde(deserialize_with = "since::<6, _, _>")]
     pub is_pruning: bool,
 }
 

@@ -179,9 +179,6 @@ pub enum OptionError {
     /// Both `append` and `prune` were given.
     #[error("--append only adds results, so it cannot be used with --prune")]
     AppendAndPrune,
-    /// `allow_change` has a value of release 0.4.
-    #[error("{}", TableChange::SIZE_IS_GONE)]
-    SizeChange,
     /// `keep` has this name twice.
     #[error("--keep names the column {0:?} twice: name it once")]
     RepeatedColumn(String),
@@ -208,9 +205,6 @@ impl JobRequest {
         match self.out {
             Some(_) if self.limit.is_some() => Err(OptionError::LimitedTable),
             Some(_) if self.append && self.prune => Err(OptionError::AppendAndPrune),
-            Some(_) if self.allow_change.contains(&TableChange::Size) => {
-                Err(OptionError::SizeChange)
-            }
             None if self.prune => Err(OptionError::NeedsTable("--prune")),
             None if self.append => Err(OptionError::NeedsTable("--append")),
             None if !self.allow_change.is_empty() => Err(OptionError::NeedsTable("--allow-change")),

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use dlc_messages::client::{NodeRequest, ReadRequest, Reply};
+use dlc_messages::migrations::decode_segment;
 use dlc_messages::results::{FileLocation, RowSpan};
 use dlc_model::postprocess;
 use dlc_model::postprocess::embedding;
@@ -216,7 +217,10 @@ impl<'a> Rows<'a> {
 
     fn read_stored(&mut self, name: &FileName) -> Result<Vec<Row>, ClientError> {
         let content = self.failover.run(self.client, |client| read_file(client, name))?;
-        decode(name.as_str(), content, &self.output)
+        match decode_segment(&content) {
+            Some(rows) => Ok(rows.map_err(|cause| ResultsError::InvalidFile(name.clone(), cause))?),
+            None => decode(name.as_str(), content, &self.output),
+        }
     }
 
     /// Reads the last rows within `span` from a worker. A worker that does not answer has

@@ -11,23 +11,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use dlc_messages::raft::Payload;
 use dlc_os::file_lock::FileLock;
 use dlc_os::links;
-use dlc_types::encoding::stored;
 use dlc_types::{ClusterId, Identity, Incarnation, NodeId, StorageId};
 use serde::{Deserialize, Serialize};
 
 use super::durable::replace_file;
 use super::error::{DiskError, IdentityError, io_error};
+use super::migrations::check_format;
 use crate::config::NameSource;
 
 const ADDRESS_FILE: &str = "address";
 const HISTORY_FILE: &str = "history";
 /// Content of the `format` file, which versions the layout.
-const FORMAT: &str = "dlc data directory, format 23\n";
-/// The oldest `format` file whose directory this release opens.
-const OLDEST_FORMAT: &str = "dlc data directory, format 21\n";
+pub(super) const FORMAT: &str = "dlc data directory, format 23\n";
 /// Maximum number of member addresses that are saved.
 const MEMBERS_MAX: usize = 1000;
 
@@ -349,38 +346,6 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DiskError> {
         return Ok(None);
     };
     parse_identity(&text).map(Some).map_err(invalid)
-}
-
-/// Fails if this release cannot read the directory `path`, whose `format` file has this content.
-fn check_format(path: &Path, format: &str) -> Result<(), DiskError> {
-    match format {
-        FORMAT => Ok(()),
-        // Numbers of the same length sort as their texts do.
-        _ if format.len() == FORMAT.len() && format < OLDEST_FORMAT => {
-            Err(DiskError::Outdated(path.into()))
-        }
-        _ if format.len() == FORMAT.len() && format < FORMAT => check_log_versions(path),
-        _ => {
-            let found = format.trim_end().chars().take(80).collect();
-            Err(DiskError::Format { path: path.into(), found, expected: FORMAT.trim_end() })
-        }
-    }
-}
-
-/// Fails if the log in `path` has a value that is too old, which an earlier release has left as it
-/// was. The node would otherwise claim the directory, and then fail to replay it.
-fn check_log_versions(path: &Path) -> Result<(), DiskError> {
-    let log = super::journal::read(path)?;
-    let mut values = Vec::from_iter(log.snapshot.iter().map(|snapshot| &snapshot.state[..]));
-    for entry in &log.entries {
-        if let Payload::Command(bytes) = &entry.payload {
-            values.push(bytes);
-        }
-    }
-    if values.into_iter().any(stored::is_outdated) {
-        return Err(DiskError::Outdated(path.into()));
-    }
-    Ok(())
 }
 
 fn parse_identity(text: &str) -> Result<Identity, IdentityError> {

@@ -68,27 +68,17 @@ pub enum DiskError {
     NotWorker(PathBuf),
     /// The data directory has an incompatible format version. It was not modified.
     #[error(
-        "{path} was written by another version of dlc: it has {found:?}, and this version reads \
-         only {expected:?}. Run the version that wrote it, or a newer release. To start with an \
-         empty node instead, delete the directory or use another --data-dir"
+        "{path} has {found:?}, which this release of dlc cannot read. Nothing was changed: open it \
+         with {opener}. To start with an empty node instead, use another --data-dir"
     )]
     Format {
         /// The data directory.
         path: PathBuf,
         /// The content of the directory's `format` file.
         found: String,
-        /// The format that this version supports.
-        expected: &'static str,
+        /// The release or the commit that opens it.
+        opener: String,
     },
-    /// The data directory, or a part of its log, is older than the previous release. It was not
-    /// modified.
-    #[error(
-        "{0} has data of release 0.3 of dlc or earlier, and this release opens only the data of \
-         0.4 and later. Nothing was changed: start the release that has last used the directory, \
-         and download the files and results that you need. Then start this release with another \
-         --data-dir"
-    )]
-    Outdated(PathBuf),
     /// The data directory has joined a cluster under another name.
     #[error(
         "{path}: this data directory belongs to node {owner}, not {requested}: use another \

@@ -191,17 +191,6 @@ fn replay(path: &Path, bytes: &[u8]) -> Result<(PersistentState, usize), DiskErr
     Ok((recovered, end))
 }
 
-/// Returns the content of the log in `directory`. The log is not modified.
-pub(super) fn read(directory: &Path) -> Result<PersistentState, DiskError> {
-    let path = directory.join("log");
-    if !path.exists() {
-        return Err(damaged(&path, 0, LogDamage::Missing));
-    }
-    let bytes = std::fs::read(&path).map_err(io_error("read", &path))?;
-    let (recovered, _) = replay(&path, &bytes)?;
-    Ok(recovered)
-}
-
 fn state_bytes(snapshot: &Option<Arc<Snapshot>>) -> u64 {
     snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len() as u64)
 }

@@ -5,10 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use dlc_messages::raft::{Entry, Payload};
-use dlc_raft::{LogWrite, Snapshot};
 use dlc_types::{
-    BlobId, ClusterId, Digest, FileName, Identity, Incarnation, Index, NodeId, StorageId, Term,
+    BlobId, ClusterId, Digest, FileName, Identity, Incarnation, NodeId, StorageId, Term,
 };
 use tempfile::TempDir;
 use test_support::Disk;
@@ -404,42 +402,6 @@ fn a_directory_in_an_older_format_is_refused_with_advice_and_left_unchanged() {
         assert!(error.contains(part), "{error}");
     }
     assert_eq!(contents(), before);
-}
-
-/// Returns a directory of the previous release whose log has received `write`.
-fn previous_directory(write: &LogWrite) -> TempDir {
-    let dir = temp_dir();
-    let mut directory = open(dir.path(), "n1").expect("opened");
-    directory.set_cluster(ClusterId(7));
-    directory.save().expect("saved");
-    Journal::open(dir.path()).expect("opened").0.append(write).expect("appended");
-    fs::write(dir.path().join("format"), "dlc data directory, format 21\n").expect("written");
-    dir
-}
-
-#[test]
-fn a_log_with_values_from_before_the_previous_release_is_refused_and_left_unchanged() {
-    let command = |version: u8| {
-        let payload = Payload::Command([b'c', b'm', b'd', version].into());
-        let entry = Entry { index: Index(1), term: Term(1), payload };
-        LogWrite { entries: vec![entry], ..LogWrite::default() }
-    };
-    let snapshot = |version: u8| {
-        let state = [b's', b'n', b'p', version].into();
-        let snapshot = Snapshot { index: Index(1), term: Term(1), voters: Vec::new(), state };
-        LogWrite { snapshot: Some(snapshot.into()), ..LogWrite::default() }
-    };
-    for write in [command(4), snapshot(4)] {
-        open(previous_directory(&write).path(), "n1").expect("opened");
-    }
-    for write in [command(3), snapshot(3)] {
-        let dir = previous_directory(&write);
-        let contents =
-            || ["format", "identity.json", "log"].map(|name| fs::read(dir.path().join(name)).ok());
-        let before = contents();
-        assert!(matches!(open(dir.path(), "n1"), Err(DiskError::Outdated(_))));
-        assert_eq!(contents(), before);
-    }
 }
 
 #[test]

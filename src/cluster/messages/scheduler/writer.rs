@@ -1,5 +1,7 @@
 //! What the coordinator and the log know of a job's writer: see [`parts`](dlc_types::parts).
 
+use dlc_types::encoding::stored::converted;
+use dlc_types::migrations::OpenedV5;
 use dlc_types::parts::{
     AccessFault, NamedIdentity, Observation, Opened, PartsSummary, RunSummary, Verdict,
 };
@@ -33,7 +35,7 @@ pub enum WriterEvent {
     /// This node becomes the writer, with the next generation.
     Assigned(NodeId),
     /// The destination is accepted, and the job starts.
-    Opened(Opened),
+    Opened(#[serde(deserialize_with = "converted::<6, OpenedV5, _, _>")] Opened),
     /// These parts are in the table, so their rows are final.
     Written(Vec<BlobId>),
     /// Nothing more is written. `None` if a job that was cancelled or has failed leaves no table.

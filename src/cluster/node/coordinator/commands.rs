@@ -268,12 +268,12 @@ impl Coordinator {
             }
             // These commands record facts that only the coordinator has checked. From a client they
             // could forge rows, or list replicas that do not exist.
-            Change::Catalog(ChangeReplicas(_) | BeginRebuild)
+            Change::Migrated(_)
+            | Change::Catalog(ChangeReplicas(_) | BeginRebuild)
             | Change::Job(
                 TasksFinished(_)
                 | JobCommand::DropRows { .. }
                 | DropHeldRows { .. }
-                | JobCommand::Reserved
                 | AddSplits(_)
                 | CommitPart(_)
                 | Fail { .. }
@@ -396,7 +396,7 @@ fn check_not_reserved<'a>(names: impl IntoIterator<Item = &'a FileName>) -> Resu
     }
 }
 
-/// Refuses a table of SDFS files. This is not left to the log, whose entries of release 0.4 must
+/// Refuses a table of SDFS files. This is not left to the log, whose migrated entries must
 /// keep their effect.
 fn check_source_of_table(ctx: &Context, spec: &JobSpec) -> Result<(), Refusal> {
     let is_read_in_place = spec.source == SourceSpec::Share && split_root(&spec.dataset).is_some();

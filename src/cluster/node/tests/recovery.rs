@@ -50,7 +50,10 @@ fn a_request_that_is_in_the_log_twice_is_applied_once() {
 fn only_the_newest_requests_are_remembered() {
     let mut state = ReplicatedState::default();
     for sequence in 0..=100_000 {
-        assert_eq!(apply(&mut state, sequence, JobCommand::Reserved), ApplyOutcome::Done);
+        assert_eq!(
+            apply(&mut state, sequence, JobCommand::AddSplits(Vec::new())),
+            ApplyOutcome::Done
+        );
     }
     let is_known = |sequence| state.cached_outcome(&RequestId { client: 9, sequence }).is_some();
     assert!(!is_known(0) && is_known(1));

@@ -41,7 +41,7 @@ fn a_malformed_change_never_enters_the_log() {
     let mut refuse = |change: Change| refusal(&mut cluster, change);
     assert_eq!(refuse(CatalogCommand::EndRebuild.into()), Refusal::NotRebuilding);
     assert_eq!(refuse(CatalogCommand::SetRetention(Some(0)).into()), Refusal::ZeroRetention);
-    assert_eq!(refuse(JobCommand::Reserved.into()), Refusal::CoordinatorOnly);
+    assert_eq!(refuse(JobCommand::AddSplits(Vec::new()).into()), Refusal::CoordinatorOnly);
 
     let mut refuse_job = |spec: JobSpec| refuse(JobCommand::from(spec).into());
     let parts = PartsSpec { root: "/out/../table".into(), ..PartsSpec::default() };

@@ -22,7 +22,7 @@ use dlc_messages::scheduler::leases::LeasedRead;
 use dlc_messages::scheduler::listing::ListRequest;
 use dlc_messages::scheduler::splits::ReadReply;
 use dlc_messages::scheduler::writer::LookupReply;
-use dlc_types::encoding::stored::Stored as _;
+use dlc_types::migrations::is_digest_of_page;
 use dlc_types::row::Row;
 use dlc_types::source::listing::{CursorId, ListedFile, ListedPage};
 use dlc_types::{InputSet, NodeId, Term, Time};
@@ -264,7 +264,7 @@ impl Discovery {
         // The log knows inputs only by index, so the page must be identical. Otherwise rows would
         // get the names of other files.
         let is_identical = asked.lost_inputs.as_ref() == Some(&split.inputs)
-            && page.files.has_digest(split.digest);
+            && is_digest_of_page(&page.files, split.digest);
         is_identical && self.pages.insert(job, first, page.files.into())
     }
 

@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
-use std::ops::Range;
 use std::sync::Arc;
 
 use super::listing::Listing;
+use super::migrations::OriginalsV5;
+use super::migrations::SkippedV5;
 use dlc_messages::datasets::Original;
 use dlc_messages::results::{FileLocation, SharedLocation};
+use dlc_types::encoding::stored::converted;
 use dlc_types::source::listing::Source;
 use dlc_types::source::omissions::Skipped;
 use dlc_types::source::selection::Selection;
-use dlc_types::{Blob, BlobId, InputSet};
-use rangemap::RangeSet;
+use dlc_types::{Blob, BlobId};
 use serde::{Deserialize, Serialize};
 
 /// The inputs of a job.
@@ -38,15 +39,13 @@ pub struct StoredInputs {
     pub labelled_files: u64,
     /// The part of the files' names that their rows omit.
     pub prefix: String,
-    /// A placeholder for two fields of release 0.4, which nothing reads.
-    pub retired_lookup: (InputSet, RangeSet<u64>),
     /// The client's local files that are unreadable or whose names SDFS cannot hold, by the blob id
     /// of the substitute that was uploaded for each.
+    #[serde(deserialize_with = "converted::<6, OriginalsV5, _, _>")]
     pub originals: BTreeMap<BlobId, Original>,
     /// The local paths that the upload of the dataset has skipped.
+    #[serde(deserialize_with = "converted::<6, SkippedV5, _, _>")]
     pub skipped: Skipped,
-    /// A placeholder for a field of release 0.4, which nothing reads.
-    pub retired_replacements: Vec<(Range<u32>, u64)>,
 }
 
 impl StoredInputs {

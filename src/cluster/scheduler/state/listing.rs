@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::migrations::PagesV2;
 use dlc_messages::scheduler::splits::{LoggedSplit, SplitContent};
-use dlc_types::encoding::stored::since;
+use dlc_types::encoding::stored::{converted, since};
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::kept;
 use dlc_types::source::listing::{Cursor, CursorId, Source};
@@ -26,6 +27,7 @@ pub struct Listing {
     /// The number of files that the dataset's table of true labels names.
     pub(crate) labelled_files: u64,
     /// The listed splits whose rows are not all in the table yet, by their first inputs.
+    #[serde(deserialize_with = "converted::<3, PagesV2, _, _>")]
     pub splits: BTreeMap<u32, Split>,
     /// Where the root and each shard continue. The listing is complete when no cursor is left.
     pub(crate) cursors: BTreeMap<CursorId, Cursor>,
@@ -37,6 +39,7 @@ pub struct Listing {
     pub page_count: u64,
     /// The serials of the earlier rows that the inputs of this listing have claimed.
     pub claimed: RangeSet<u64>,
+    #[serde(deserialize_with = "since::<4, _, _>")]
     estimate: InputEstimate,
     /// The nodes that have listed pages of the root.
     #[serde(deserialize_with = "since::<5, _, _>")]

@@ -179,6 +179,9 @@ impl Job {
 
     /// Drops all rows that are not in the job's table, because its writer has finished.
     pub(super) fn drop_unwritten_rows(&mut self) {
+        if !self.rows.is_empty() {
+            self.drop_logged_rows(0..u32::MAX);
+        }
         while let Some(part) = self.parts.keys().next() {
             self.drop_rows(*part);
         }

@@ -10,7 +10,7 @@ use dlc_types::{JobId, ModelName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::job_v4::JobV4;
+use super::migrations::JobV4;
 use super::{Inputs, Job, Jobs, ModelVersion, StoredInputs};
 
 #[derive(Serialize, Deserialize)]
@@ -83,7 +83,7 @@ impl<'de> Deserialize<'de> for Jobs {
             let mut job = job.into_owned();
             if let Some(index) = list {
                 let list = snapshot.lists.get(index as usize);
-                // A table job of release 0.4 does not count the files that it has left out.
+                // The total leaves out the files that need no row.
                 let Some(list) = list.filter(|list| list.files.len() as u64 >= job.total) else {
                     let message = format!("the snapshot lacks the input list of job {}", job.id);
                     return Err(D::Error::custom(message));

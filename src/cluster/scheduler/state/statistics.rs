@@ -17,7 +17,7 @@ use super::latency::LatencyHistogram;
 /// A node counts as allocated to a job for this long after it was given or has finished a task.
 pub(crate) const ASSIGNED_WINDOW: Duration = Duration::from_secs(10);
 
-/// The statistics of one job. The fields are visible only for the conversion from release 0.4.
+/// The statistics of one job. Only migrations use the fields directly.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Statistics {
     /// The inputs so far whose rows have caused a warning, counted by cause.
@@ -52,12 +52,16 @@ impl Statistics {
     pub(super) fn record_task(&mut self, task: &FinishedTask, rows: u64, uptime: Duration) {
         // A server bills its calls even if another task was faster.
         self.usage.add(task.usage.unwrap_or_default());
+        // The task that was faster has brought the same warnings.
+        let is_repeated = rows == 0 && !(task.rows.is_empty() && task.held.inputs.is_empty());
+        if !is_repeated {
+            self.warnings.merge(&task.warnings);
+        }
         if rows == 0 {
             return;
         }
         self.allocated.retain(|_, at| uptime < *at + ASSIGNED_WINDOW);
         self.allocated.insert(task.node.clone(), uptime);
-        self.warnings.merge(&task.warnings);
         self.latency.add(task.elapsed, rows);
         self.task_times.add(Duration::from_nanos(task.elapsed));
         self.stages.add(&task.node, rows, &task.stages);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use dlc_messages::scheduler::leases::TableRun;
 use dlc_messages::scheduler::writer::{PartsProgress, WriterEvent};
+use dlc_types::encoding::stored::since;
 use dlc_types::parts::{Opened, PartsSummary};
 use dlc_types::source::selection::{Format, Run, Selection};
 use dlc_types::{BlobId, NodeId};
@@ -43,11 +44,14 @@ pub struct Writing {
     /// move.
     caught_up: Duration,
     /// The index of the job's root among the table's roots.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub(crate) root_index: u64,
     /// The number of the job's parts that were ever committed.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     part_count: u32,
     /// For each of [`Job::parts`], the number in the name that it gets in the table. The log fixes
     /// that name, so that a new writer can see what its predecessor has renamed.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     pub sequences: BTreeMap<BlobId, u32>,
 }
 
@@ -66,12 +70,6 @@ impl Job {
     /// Returns whether the job writes a table, and has not closed it.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.as_ref().is_some_and(|writing| !writing.is_closed)
-    }
-
-    /// Returns whether the job writes a table of SDFS files, which only release 0.4 has accepted.
-    /// Such a job gets neither tasks nor a writer, and fails.
-    pub(crate) fn is_table_of_upload(&self) -> bool {
-        self.writing.is_some() && self.inputs.stored().is_some()
     }
 
     /// Returns the values from which the job's rows get their identities, once its table is open.
@@ -141,8 +139,7 @@ impl Job {
                 if let Inputs::Listed(listing) = &mut self.inputs {
                     listing.begin_run(opened, is_pruning);
                 }
-                // Without this, a job that release 0.4 has completed would lack rows in a replay.
-                writing.unchanged = opened.retired_lookup.unchanged_count();
+                writing.unchanged = opened.unchanged;
                 self.total -= writing.unchanged;
                 self.spec.output.default_scale = opened.default_scale;
                 self.spec.output.has_sent_size = opened.has_sent_size;

@@ -39,11 +39,14 @@ fn announced_bytes(end: &[u8]) -> Option<u64> {
     Some(u64::from(u32::from_le_bytes(*length)) + TRAILER_BYTES)
 }
 
-/// Returns whether the part with this `index` has the footer that was written.
+/// Returns whether the part with this `index` has the footer that was written. Without a
+/// digest, only its end is checked.
 pub(crate) fn has_intact_footer(
     part: &PartReader,
     index: &PartIndex,
 ) -> Result<bool, StorageError> {
-    let Some(FooterDigest { bytes, digest }) = index.footer else { return Ok(false) };
+    let Some(FooterDigest { bytes, digest }) = index.footer else {
+        return Ok(announced_bytes(&part.read_last(TRAILER_BYTES)?).is_some());
+    };
     Ok(Digest::of(&part.read_last(bytes.min(VERIFIED_BYTES_MAX))?).0 == digest)
 }

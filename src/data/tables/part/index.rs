@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::num::NonZero;
 use std::ops::Range;
 
+use dlc_types::encoding::stored::since;
 use dlc_types::job::OutputSpec;
 use dlc_types::model::ModelRecord;
 use dlc_types::outcome::{DECODER_VERSION, Outcome, RESULT_BYTES_MAX, TEXT_MAX};
@@ -62,10 +63,11 @@ pub(crate) struct Span {
     pub(crate) is_error: bool,
     /// If the rows are [`Outcome::Undecodable`], the [`DECODER_VERSION`] that rejected their
     /// images.
-    refused_by: Option<NonZero<u16>>,
+    #[serde(deserialize_with = "since::<3, _, _>")]
+    pub(crate) refused_by: Option<NonZero<u16>>,
     /// Whether these are *unread rows*: error rows of inputs that could not be read. A failure to
     /// read says nothing about an image, so such a row never replaces a result.
-    #[serde(deserialize_with = "dlc_types::encoding::stored::since::<5, _, _>")]
+    #[serde(deserialize_with = "since::<5, _, _>")]
     pub(crate) is_unread: bool,
 }
 
@@ -154,9 +156,14 @@ pub struct PartIndex {
     pub(crate) truths: Vec<Option<String>>,
     /// The model that has computed all rows, if it is known. See
     /// [`TableLayout::model_record`](crate::TableLayout::model_record).
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub(crate) model_record: Option<ModelRecord>,
-    /// The digest of the file's footer, or `None` until the file is encoded.
+    /// The digest of the file's footer, if it is known.
+    #[serde(deserialize_with = "since::<4, _, _>")]
     pub(crate) footer: Option<FooterDigest>,
+    /// Whether the part needs an [upgrade](crate::migrations::Upgrade) before its rows are looked up.
+    #[serde(skip)]
+    pub(crate) is_incomplete: bool,
 }
 
 /// The fields of a [`PartIndex`] before its lists with an element per row.
@@ -222,19 +229,6 @@ impl PartIndex {
 
     pub(crate) fn rows(&self) -> u64 {
         self.spans.iter().map(|span| u64::from(span.rows)).sum()
-    }
-
-    /// Converts the revisions of URLs in an index of release 0.4, which depend on their signatures.
-    pub(crate) fn revise_urls(&mut self) {
-        let content_of_url = Identity::content_of_url();
-        let mut position = 0;
-        for Span { first, rows, .. } in &mut self.spans {
-            if first.kind == IdentityKind::Entry && first.content == content_of_url {
-                let truth = self.truths.get(position).and_then(Option::as_deref);
-                *first = first.with_url_revision(truth);
-            }
-            position += *rows as usize;
-        }
     }
 
     /// Iterates over the spans of rows that come from shards, each with the hashes of its names.

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::migrations;
 use dlc_types::job::{
     BoxField, DefaultScale, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling,
 };
@@ -20,7 +21,7 @@ pub(crate) struct Recipe {
     /// The name of the model, for display only.
     model: String,
     /// The digest of the model's files, for display only. Models are compared by `identity`.
-    digest: String,
+    pub(crate) digest: String,
     /// The properties of the model that determine its rows. See
     /// [`ModelIdentity::aspects`](dlc_types::model::ModelIdentity::aspects).
     pub(crate) identity: BTreeMap<String, String>,
@@ -36,7 +37,7 @@ pub(crate) struct Recipe {
     /// changes no recipe.
     pub(crate) options: BTreeMap<String, Value>,
     /// The scale of the table's first run, which all later runs keep.
-    #[serde(default = "reduced")]
+    #[serde(default = "migrations::default_scale")]
     pub(crate) default_scale: DefaultScale,
     /// Whether the table's first run had the columns `sent_width` and `sent_height`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -54,10 +55,6 @@ pub(crate) struct Recipe {
     /// The columns of the answers of an endpoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     answer: Vec<(String, KeptType)>,
-}
-
-fn reduced() -> DefaultScale {
-    DefaultScale::Reduced
 }
 
 impl Recipe {
@@ -81,7 +78,7 @@ impl Recipe {
             batch_size: _,
             weight: _,
             idempotency_key: _,
-            reserved: _,
+            is_migrated: _,
             model_record: _,
         } = spec;
         let PartsSpec {
@@ -95,6 +92,7 @@ impl Recipe {
             is_pruning: _,
             allowed_changes: _,
             landmark: _,
+            files_digest: _,
         } = parts;
         let mut options = options_of(output);
         options.extend([
@@ -183,8 +181,7 @@ impl Recipe {
     /// any. The text follows the words "computed with" in an error message.
     pub(crate) fn describe_other_values(&self, wanted: &Recipe) -> Option<String> {
         let mut aspects = differing_keys(&self.identity, &wanted.identity);
-        // Earlier releases have recorded the version of their decoder, which is no part of a model.
-        aspects.retain(|aspect| *aspect != "decoder");
+        aspects.retain(|aspect| *aspect != migrations::DECODER_ASPECT);
         if !aspects.is_empty() {
             let model = &self.model;
             let aspects = aspects.join(" and ");

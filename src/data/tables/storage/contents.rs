@@ -12,8 +12,6 @@ use crate::environment::{Listing, Storage, StorageError, StoredFile};
 const JSON_BYTES_MAX: u64 = 64 << 20;
 /// The number of entries that one step lists. S3 returns this many for one request.
 const STEP_ENTRIES: usize = 1_000;
-/// The beginnings of the names that release 0.4 may have left in a table. dlc leaves them alone.
-const LEFTOVERS_OF_0_4: [&str; 3] = ["_removed", "_damaged", "_notes-"];
 
 /// Whether a listing ends at the first *foreign* file, which dlc has not written. A wrong directory
 /// may have millions of them.
@@ -111,7 +109,8 @@ impl Contents {
 
     fn add(&mut self, StoredFile { name, bytes }: StoredFile) {
         let (Some(file), Some(bytes)) = (DestinationFile::parse(&name), bytes) else {
-            let is_leftover = LEFTOVERS_OF_0_4.iter().any(|prefix| name.starts_with(prefix));
+            let is_leftover =
+                crate::migrations::LEFTOVERS.iter().any(|prefix| name.starts_with(prefix));
             // File systems, file managers and schedulers make these. No reader takes them for rows.
             let is_harmless = name.starts_with('.') || name == "lost+found" || name == "_SUCCESS";
             if !is_leftover && !is_harmless {

@@ -312,7 +312,7 @@ impl EarlierRows {
         // With `--append`, a row keeps its name and its true label, whichever dataset has its
         // image.
         let is_current =
-            is_same_image && (self.is_appending || is_same(input.revision, row.first.revision));
+            is_same(input.revision, row.first.revision) || is_same_image && self.is_appending;
         let has_become_known =
             row.first.content == Identity::UNKNOWN && input.content != Identity::UNKNOWN;
         let state = if is_current && row.is_lasting() {

@@ -18,9 +18,7 @@ use crate::table::Table;
 use crate::table::table_lease::TableLeaseRecord;
 
 const FORMAT: &str = "dlc-parts";
-pub(crate) const VERSION: u32 = 5;
-/// The version of release 0.4, whose tables this release continues.
-pub(crate) const PREVIOUS_VERSION: u32 = 4;
+pub(crate) const VERSION: u32 = 6;
 
 /// What a writer reads of a manifest.
 #[derive(Deserialize)]
@@ -30,7 +28,7 @@ pub(crate) struct Manifest {
     /// Without this field, `flatten` would buffer the list of parts, which can be long.
     #[serde(default, rename = "parts")]
     _parts: IgnoredAny,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "crate::migrations::optional_settings")]
     pub(crate) settings: Option<Settings>,
 }
 

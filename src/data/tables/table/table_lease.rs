@@ -71,11 +71,13 @@ pub(crate) struct TableLeaseRecord {
     pub(crate) process: Option<String>,
     /// Whether the writer has seen in the Raft log that its job has opened the table. Until then,
     /// the writer may be cut off from the log, and working for a job that has already ended.
+    #[serde(default)]
     pub(crate) is_confirmed: bool,
     pub(crate) is_released: bool,
     /// The totals of the final table. Set once the run has ended, so that none of its writers
     /// starts again.
     pub(crate) table: Option<PartsSummary>,
+    #[serde(deserialize_with = "crate::migrations::settings")]
     pub(crate) settings: Settings,
     /// The settings before this run, if the table had parts then.
     #[serde(default)]

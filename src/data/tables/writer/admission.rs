@@ -5,16 +5,14 @@ use std::collections::BTreeSet;
 
 use dlc_types::Time;
 use dlc_types::model::{HubCommit, ModelSlot};
-use dlc_types::parts::{DestinationFile, MissingParts, PartFile};
-use dlc_types::source::listing::ByteRange;
+use dlc_types::parts::{MissingParts, PartFile};
 
 use crate::environment::{Environment, Storage, StorageError};
 use crate::error::WriteError;
 use crate::orders::WriterOrders;
-use crate::part::is_outdated;
 use crate::settings::Settings;
 use crate::storage::contents::{Contents, IfForeign, Lister};
-use crate::table::manifest::{Manifest, PREVIOUS_VERSION, VERSION};
+use crate::table::manifest::{Manifest, VERSION};
 use crate::table::table_lease::{TABLE_LEASE_TIME, TableLease, TableLeaseRecord};
 
 /// The state of a writer until it has acquired the table lease.
@@ -112,15 +110,12 @@ impl Admission {
             return Err(WriteError::UnknownVersion { found: manifest.version, supported: VERSION });
         }
         // `first_epoch` is `None` until the Raft log records that the job has opened the table, so
-        // the next two checks apply only to a job that has not started. A mistyped `--out` must not
+        // the next check applies only to a job that has not started. A mistyped `--out` must not
         // put parts among someone else's files.
         if orders.first_epoch.is_none()
             && let Some(name) = &contents.foreign
         {
             return Err(WriteError::Foreign(name.clone()));
-        }
-        if orders.first_epoch.is_none() {
-            check_release(storage, manifest.as_ref(), &contents.parts)?;
         }
         let latest = TableLeaseRecord::read_latest(storage, &contents.leases)?;
         let mut record = new_record(orders, contents.next_epoch());
@@ -199,23 +194,6 @@ fn begin_listing(
     check_ancestors(environment)?;
     environment.storage().prepare()?;
     Ok(Lister::new("", IfForeign::Stop))
-}
-
-/// Fails if a release before 0.4 has begun the table. An unfinished table has no manifest, so its
-/// oldest part is checked too.
-fn check_release(
-    storage: &dyn Storage,
-    manifest: Option<&Manifest>,
-    parts: &[PartFile],
-) -> Result<(), WriteError> {
-    if manifest.is_some_and(|manifest| manifest.version < PREVIOUS_VERSION) {
-        return Err(WriteError::Outdated);
-    }
-    let Some(oldest) = parts.first() else { return Ok(()) };
-    let start =
-        storage.read(DestinationFile::Part(oldest.name), ByteRange { offset: 0, length: 16 });
-    // If the part cannot be read, the opening of the table finds out why.
-    if start.is_ok_and(|start| is_outdated(&start)) { Err(WriteError::Outdated) } else { Ok(()) }
 }
 
 /// Fails if the destination is inside the directory of another table.

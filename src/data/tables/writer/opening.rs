@@ -13,10 +13,11 @@ use dlc_types::parts::{PartFile, PartName, SourceColumns};
 use crate::error::WriteError;
 use crate::maintenance::removal::Removal;
 use crate::maintenance::replacement::Replacement;
+use crate::migrations::Upgrade;
+use crate::part::DamagedPart;
 use crate::part::footer::has_intact_footer;
 use crate::part::index::PartIndex;
 use crate::part::part_reader::PartReader;
-use crate::part::{DamagedPart, is_outdated};
 use crate::storage::contents::{Contents, IfForeign, Lister};
 use crate::table::Part;
 use crate::table::destination::Editor;
@@ -34,6 +35,7 @@ pub(crate) enum Opening {
         parts: IndexReader<Part>,
         superseded: Vec<PartName>,
     },
+    Upgrading(Upgrade),
     /// Deletes these parts of earlier runs, which could read no input.
     Discarding(VecDeque<PartName>),
     /// Finds the old rows that a killed run has replaced but not removed. They must go, so that the
@@ -52,6 +54,7 @@ impl Opening {
         match self {
             Opening::Listing(_) | Opening::Checking(_) | Opening::Comparing(_) => 0,
             Opening::Loading { parts, .. } => parts.parts_left(),
+            Opening::Upgrading(upgrade) => upgrade.parts_left(),
             Opening::Discarding(names) => names.len(),
             Opening::Removing(removal) => removal.parts_left(),
         }
@@ -79,7 +82,7 @@ impl Opening {
                 if !failpoints::is_active(Failpoint::SupersededPartKept) {
                     editor.destination.delete_superseded(std::mem::take(superseded));
                 }
-                *self = Opening::Discarding(find_parts_without_inputs(editor));
+                *self = Opening::Upgrading(Upgrade::new(editor));
             }
             Opening::Loading { parts, .. } => {
                 let columns = &editor.orders.columns;
@@ -88,6 +91,8 @@ impl Opening {
                     editor.destination.table.insert(part);
                 }
             }
+            Opening::Upgrading(upgrade) if upgrade.parts_left() > 0 => upgrade.step(editor)?,
+            Opening::Upgrading(_) => *self = Opening::Discarding(find_parts_without_inputs(editor)),
             Opening::Discarding(names) if names.is_empty() => {
                 let replacement = Replacement::new(editor.destination.earlier_parts());
                 *self = Opening::Comparing(replacement.with_duplicate_files(editor.destination));
@@ -126,9 +131,6 @@ fn check_contents(editor: &mut Editor, contents: &Contents) -> Result<(), WriteE
 
 /// Reads the index of a part, and verifies its size, its footer and the names of its kept columns.
 fn load(file: PartFile, part: &PartReader, columns: &SourceColumns) -> Result<Part, WriteError> {
-    if is_outdated(part.start()) {
-        return Err(WriteError::Outdated);
-    }
     let index = PartIndex::read(part)?.map_err(|cause| WriteError::Damaged(file.name, cause))?;
     // Only the names are compared, because the job takes the types from these parts.
     if !has_same_names(&index.columns, columns) || !has_intact_footer(part, &index)? {

@@ -21,6 +21,15 @@ pub enum ManifestError {
         /// The operating system's error.
         cause: io::Error,
     },
+    /// The model needs a backbone that is no longer built in.
+    #[error(
+        "{path}: this model needs siglip, which is no longer built in: train it again with `train \
+         NAME FOLDER --model google/siglip-base-patch16-224`, or give that model to `infer`"
+    )]
+    BackboneGone {
+        /// The manifest's path.
+        path: String,
+    },
     /// The file is too large.
     #[error(
         "{}: the file has {length} bytes, but the limit is {limit}: correct the manifest",

@@ -3,6 +3,7 @@
 //! The rules follow pyarrow's `unify_schemas(promote_options="permissive")`, except that no value
 //! may be rounded, and that different Arrow layouts of one type are always compatible.
 
+use crate::encoding::stored::since;
 use serde::{Deserialize, Serialize};
 
 use super::types::{KeptField, KeptType, Representation, TimeUnit};
@@ -22,6 +23,7 @@ pub struct Extent {
     time_bits: u8,
     /// The bit length of the largest element count of any value. A value's count is the total over
     /// all its nested lists.
+    #[serde(deserialize_with = "since::<3, _, _>")]
     element_bits: u8,
 }
 

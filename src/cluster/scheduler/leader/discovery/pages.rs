@@ -86,7 +86,7 @@ impl Pages {
     fn move_window(&mut self, job: &Job, in_shards: &InputSet, capacity: usize) {
         self.window.clear();
         // The destination may refuse the job, or have rows for some of its inputs.
-        if job.awaits_destination() || job.is_table_of_upload() {
+        if job.awaits_destination() || job.obstacle().is_some() && !job.is_aborted() {
             return;
         }
         let inputs_max = OPEN_INPUTS.max(OPEN_TASKS_PER_NODE * capacity);

@@ -6,9 +6,11 @@
 
 use std::time::Duration;
 
+use dlc_messages::scheduler::JobCommand;
 use dlc_types::{InputSet, NodeId, Time};
 
 use super::ActiveJob;
+use crate::leader::blame::RETRY_INTERVAL;
 use crate::leader::context::Context;
 use crate::leader::failing_runners;
 use crate::leader::fairness::FairShare;
@@ -25,6 +27,14 @@ const WRITING_TIME_MAX: Duration = Duration::from_secs(30);
 impl ActiveJob {
     /// Queues the outputs that are due. `behind` is the share of the job that is furthest behind.
     pub(crate) fn reconcile(&mut self, ctx: &mut Context, behind: Option<&FairShare>) {
+        if !ctx.job.is_aborted()
+            && !ctx.job.may_end()
+            && let Some(reason) = ctx.job.obstacle()
+        {
+            ctx.outbox.log(JobCommand::Fail { job: self.id(), reason });
+            // The proposal may be lost, so it is repeated until the log has it.
+            return ctx.outbox.wake_at(ctx.now + RETRY_INTERVAL);
+        }
         let needed_page = self.discovery.needed_page(ctx, self.grants().leasable().count());
         self.output.plan_losses(ctx, needed_page);
         self.discovery.plan_load(ctx, needed_page);

@@ -48,11 +48,6 @@ const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CLOSING_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a job waits for a destination that does not work.
 const OUTAGE_MAX: Duration = Duration::from_secs(60 * 60);
-/// Why a job fails that [is a table of an upload](Job::is_table_of_upload).
-const TABLE_OF_UPLOAD: &str = "since release 0.5, --out DIR/ needs images that the nodes read in \
-    place, and this job's images are uploaded. The table keeps the parts that it has. Put the \
-    images in a directory or a bucket that the nodes have as `--share`, and choose a new directory \
-    for --out. Or write a single file with --out NAME.parquet";
 
 /// The leader's supervision of one job's writer.
 #[derive(Clone, Debug, Default)]
@@ -253,8 +248,8 @@ impl Supervisor {
     pub(super) fn plan(&mut self, ctx: &mut Context) {
         let Context { now, state, job, nodes, .. } = *ctx;
         let Some(view) = WriterView::new(job, nodes) else { return };
-        if job.is_table_of_upload() {
-            return self.propose(now, view.give_up(TABLE_OF_UPLOAD), ctx.outbox);
+        if let Some(reason) = job.obstacle() {
+            return self.propose(now, view.give_up(&reason), ctx.outbox);
         }
         // An older job that was aborted may still be closing this destination. Its renewals of
         // the table lease would get this job refused.

@@ -61,11 +61,16 @@ impl Workspace {
         assert!(status.unwrap().success());
     }
 
+    /// Returns the directories of `--share` and `--writable`.
+    fn create_shares(&self) -> [String; 2] {
+        let shares = ["share", "tables"].map(|name| format!("{DIRECTORY}/{name}"));
+        shares.iter().for_each(|share| fs::create_dir_all(share).unwrap());
+        shares
+    }
+
     fn start(&self) -> Cluster {
         let mut cluster = Cluster::without_models(self.path());
-        let [share, tables] = ["share", "tables"].map(|name| format!("{DIRECTORY}/{name}"));
-        fs::create_dir_all(&share).unwrap();
-        fs::create_dir_all(&tables).unwrap();
+        let [share, tables] = self.create_shares();
         cluster.start_with(NODE, &["--join", "--share", &share, "--writable", &tables]).unwrap();
         cluster.wait_for_voters();
         cluster
@@ -317,22 +322,31 @@ fn results_of_one_release_survive_in_the_snapshot_of_the_next() {
     assert_eq!(run(&cluster, "evaluate 0")["correct"], IMAGES);
 }
 
-/// Runs a node that is killed before some thread's `count`th call of `syscall`. Returns `false` if
-/// it has instead become the coordinator, and has stored a file.
-fn is_killed_at(workspace: &Workspace, syscall: &str, count: u32) -> bool {
+/// Gives `line` to a node that is killed before some thread's `count`th call of `syscalls`. Returns
+/// `false` if the command has succeeded instead.
+fn is_killed_at(workspace: &Workspace, syscalls: &str, count: u32, line: &str) -> bool {
+    assert!(count < 40, "the node is killed without end");
+    println!("{syscalls} {count}");
     let cluster = Cluster::without_models(workspace.path());
-    let node = cluster.node_command(NODE, &["--join"]);
+    let [share, tables] = workspace.create_shares();
+    let node = cluster.node_command(NODE, &["--join", "--share", &share, "--writable", &tables]);
     let mut traced = Command::new("strace");
     // With this option, the node itself is the child process.
     traced.arg("--daemonize");
-    traced.args(["--follow-forks", "--output=/dev/null", &format!("--trace={syscall}")]);
-    traced.arg(format!("--inject={syscall}:signal=KILL:when={count}"));
+    traced.args(["--follow-forks", "--output=/dev/null", &format!("--trace={syscalls}")]);
+    traced.arg(format!("--inject={syscalls}:signal=KILL:when={count}"));
     traced.arg(node.get_program()).args(node.get_args());
     traced.envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let Ok(node) = Process::start(traced, &workspace.path().join("killed.log")) else {
         return true;
     };
-    dlc(node.addr, workspace.path(), &["put", "rows.jsonl", "new.jsonl"]).status != 0
+    let mut is_killed = false;
+    wait_until("the node has run the command, or is dead", TIMEOUT, || {
+        let ended = dlc(node.addr, workspace.path(), &Vec::from_iter(line.split(' ')));
+        is_killed = ended.stderr.contains("no node answers");
+        is_killed || ended.status == 0
+    });
+    is_killed
 }
 
 #[test]
@@ -343,9 +357,8 @@ fn a_crash_at_any_step_of_an_upgrade_loses_nothing() {
     for release in ["0.1.0", "0.5.0"] {
         for syscall in ["fsync", "fdatasync"] {
             for count in 1.. {
-                println!("release {release}, {syscall} {count}");
                 let workspace = Workspace::with_archive(release);
-                if !is_killed_at(&workspace, syscall, count) {
+                if !is_killed_at(&workspace, syscall, count, "put rows.jsonl new.jsonl") {
                     assert!(count > 1, "the node has never called {syscall}");
                     break;
                 }
@@ -355,6 +368,27 @@ fn a_crash_at_any_step_of_an_upgrade_loses_nothing() {
                 check_results(&cluster);
             }
         }
+    }
+}
+
+#[test]
+fn a_crash_while_the_parts_of_0_1_are_rewritten_loses_nothing() {
+    if Command::new("strace").arg("--version").output().is_err() {
+        return skipped("strace is missing");
+    }
+    let arguments = "share/images --out tables/files/";
+    for count in 1.. {
+        let workspace = Workspace::with_archive("0.1.0-shares");
+        let line = format!("infer net {arguments}");
+        if !is_killed_at(&workspace, "renameat,renameat2,linkat", count, &line) {
+            assert!(count > 2, "no part was rewritten");
+            break;
+        }
+        let cluster = workspace.start();
+        // The interrupted job continues, if the log has it.
+        cluster.dlc(NODE, &["wait", "18"]);
+        assert_eq!(rerun(&cluster, arguments), json!([6, 0]));
+        assert_eq!(run(&cluster, "evaluate tables/files/")["correct"], 6);
     }
 }
 

@@ -28,6 +28,7 @@ FORMS: dict[str, str | bytes] = {
     "spaces around quotes": CLEAN.replace(",", ', "').replace("\n", '" \n'),
     "empty rows": CLEAN.replace("\n", "\n,\n \n"),
     "title": "Images,\n,\n" + CLEAN,
+    "title as wide as the header": "Dataset name,flowers\n" + CLEAN,
     "title with a comma": "Checked today, by Ann\n" + CLEAN.replace(",", ";"),
     "class numbers": CLEAN.replace(",red", ",0").replace(",green", ",1"),
 }
@@ -73,6 +74,11 @@ def test_no_job_runs_without_the_labels_that_it_was_given(content: str | bytes, 
     save("data/labels.csv", content)
     for out in ["rows.csv", "rows/"]:
         assert cause in run(f"infer colors.onnx data -o {out}", 1)
+
+
+def test_a_labels_file_with_capitals_is_not_overlooked() -> None:
+    save("data/Labels.csv", CLEAN)
+    assert "rename it to labels.csv" in run("infer colors.onnx data -o rows.csv", 1)
 
 
 def test_a_space_that_is_part_of_a_name_stays() -> None:

@@ -194,7 +194,7 @@ pub struct RunSummary {
     #[serde(default, deserialize_with = "since::<3, _, _>")]
     pub vanished: u64,
     /// Whether the table has `--append`, so that it is meant to have results of vanished inputs.
-    #[serde(deserialize_with = "since::<3, _, _>")]
+    #[serde(default, deserialize_with = "since::<3, _, _>")]
     pub is_appending: bool,
     /// The parts that the manifest had listed, and that were missing.
     #[serde(default, deserialize_with = "converted::<6, MissingPartsV5, _, _>")]

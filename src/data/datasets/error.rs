@@ -48,6 +48,9 @@ pub(crate) enum DatasetError {
     /// The shard at this path does not suit the job's options, such as the selected columns.
     #[error("cannot use {0}: {1}")]
     Selection(PathBuf, ContentError),
+    /// This file would have the true labels if its name were in lower case.
+    #[error("cannot use {0}: rename it to labels.csv, or to another name if it has no true labels")]
+    LabelsFileName(PathBuf),
     /// The coordinator has sent a position in a shard that this node cannot decode.
     #[error("cannot understand the position in a shard: run the same version on all nodes")]
     InvalidCursor,

@@ -223,6 +223,12 @@ impl Labels {
         }
     }
 
+    /// Returns whether `path` would have given the labels, if its name were in lower case.
+    pub(crate) fn has_overlooked(&self, path: &RelativePath) -> bool {
+        matches!(self.0, Origin::Subdirectories { .. })
+            && path.0.eq_ignore_ascii_case(LABELS_FILE.as_bytes())
+    }
+
     /// Returns the number of files that the [`LABELS_FILE`] gives a label, or 0 if there is none.
     pub fn table_length(&self) -> u64 {
         if let Origin::Table { files, .. } = &self.0 { files.len() as u64 } else { 0 }

@@ -16,6 +16,7 @@ use dlc_types::source::patterns::compare_natural;
 use dlc_types::source::selection::Format;
 
 use crate::census::Census;
+use crate::error::DatasetError;
 use crate::image_files::load_labels;
 use crate::imageless_directories::ImagelessDirectories;
 use crate::labels::{Labels, is_labels_file};
@@ -176,6 +177,10 @@ impl Listing {
                 EntryKind::File(stamp) => Ok(FilePart::whole(path.clone(), stamp)),
                 EntryKind::Failed(error) => Err(error.to_string()),
                 EntryKind::Skipped(_) if is_labels_file(&path) => continue,
+                EntryKind::Skipped(_) if self.labels.has_overlooked(&path) => {
+                    let path = self.store().path().join(path.as_path());
+                    return Err(DatasetError::LabelsFileName(path).into());
+                }
                 EntryKind::Skipped(Skip::NoImages) if !self.source.selection.is_pruning() => {
                     continue;
                 }

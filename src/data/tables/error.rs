@@ -24,8 +24,8 @@ pub(crate) enum WriteError {
     )]
     ForeignManifest,
     #[error(
-        "its manifest has version {found}, but this program writes version {supported}: use the \
-         release of dlc that wrote it, or choose another directory for --out"
+        "its manifest has version {found}, but this program writes version {supported}: use \
+         release 0.{found} of dlc or a newer one, or choose another directory for --out"
     )]
     UnknownVersion { found: u32, supported: u32 },
     #[error(

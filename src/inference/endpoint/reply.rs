@@ -123,7 +123,12 @@ impl Response<'_> {
             return Reply::Answer(answer);
         }
         let message = self.quote(&self.message(&body));
-        let status = self.status;
+        // A proxy that has sent its status already puts the real one into the body.
+        let code = ["/error/code", "/choices/0/error/code"].into_iter().find_map(|pointer| {
+            let code = body.pointer(pointer)?.as_u64()?;
+            (self.status == 200 && (400..600).contains(&code)).then_some(code as u16)
+        });
+        let status = code.unwrap_or(self.status);
         if (200..300).contains(&status) {
             // What is not even JSON, such as a web page, comes from a wrong URL or from a proxy.
             let kind = if body.is_null() { FailureKind::NotFound } else { FailureKind::Internal };
@@ -202,7 +207,9 @@ impl Response<'_> {
             }
             // Some servers send an empty string where others send null.
             Some(reason) if !reason.is_empty() && !COMPLETE.contains(&reason) => {
-                return Err(BadAnswer::Declined(self.quote(reason)));
+                let after =
+                    if text.is_empty() { String::new() } else { format!(", after: {text}") };
+                return Err(BadAnswer::Declined(self.quote(reason) + &after));
             }
             _ => {}
         }

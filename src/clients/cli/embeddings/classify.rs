@@ -54,7 +54,7 @@ pub(crate) fn is_requested(
         return Ok(false);
     }
     let has_head = arguments.labels.is_some() || registry::is_linear_probe(client, model)?;
-    if !has_head {
+    if !has_head && !is_in_bucket(dataset) {
         registry::check_known(client, model)?;
     }
     Ok(has_head && (!is_in_bucket(dataset) || has_embeddings()))

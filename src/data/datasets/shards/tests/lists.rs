@@ -68,6 +68,13 @@ fn no_entry_is_taken_for_a_header_or_dropped_unnoticed() {
     assert_rows("l.csv", "scans/1\nscans/2", &[], &["scans/1 ->", "scans/2 ->"]);
     assert_rows("l.csv", "file_name\n0001\n\"\"", &[], &["0001 ->", "empty"]);
     assert_rows("l.csv", "id,path\n", &[], &[]);
+    assert_rows(
+        "l.csv",
+        "sku,Bild\n1,no image\n2,a.png\n3,b.png",
+        &[],
+        &["no image ->", "a.png ->", "b.png ->"],
+    );
+    assert_rows("l.csv", b"path,label\na.png,K\xe4fer", &[], &["not valid UTF-8"]);
     assert_rows("l.txt", "a.png\0b.png\0", &[], &["NUL"]);
     assert_rows("l.txt", b"\xff\xfea\0\n\0", &[], &["a ->"]);
     assert_rows("l.txt", b"a\0b\0\n\0", &[], &["unusual encoding"]);

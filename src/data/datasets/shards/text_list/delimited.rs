@@ -3,7 +3,7 @@
 use dlc_rows::{FormulaEscape, Value};
 use dlc_types::source::selection::{Format, Selection};
 
-use super::header::{Header, unescape};
+use super::header::Header;
 use super::records::{Record, Records};
 use crate::content::{ContentError, LineError};
 use crate::shards::columns::{self, LABEL_COLUMN};
@@ -80,9 +80,11 @@ impl Fields {
             }
             content => content,
         };
+        let label = self.label.map(|index| str::from_utf8(record.field(index))).transpose();
+        let label = label.map_err(|_| LineError::NotUtf8)?;
         Ok(Sample {
             content,
-            truth: self.label.and_then(|index| truth(&unescape(record.field(index)))),
+            truth: label.and_then(|label| truth(FormulaEscape::Text.undo(label))),
             kept: self.kept.iter().map(value).collect::<Result<_, _>>()?,
         })
     }

@@ -100,7 +100,7 @@ impl Header {
     }
 }
 
-pub(super) fn unescape(cell: &[u8]) -> String {
+fn unescape(cell: &[u8]) -> String {
     FormulaEscape::Text.undo(&String::from_utf8_lossy(cell)).into()
 }
 
@@ -164,22 +164,33 @@ fn read_below_title(records: &mut Records, delimiter: u8) -> Result<Head, ShardE
     Ok(head)
 }
 
-/// Returns the position of the header: the first of the widest records that stand above the first
-/// address, and that name its column or the labels.
+/// Returns the position of the header among the records above the first address. It names that
+/// column or the labels, and has more of a header than the file's first record.
 fn count_title_records(head: &Head) -> Option<usize> {
     let records = Vec::from_iter(leading_records(head));
     let find_address = |(position, record): (usize, &&Record)| {
         Some((position, record.fields().position(is_address)?))
     };
     let (entry, column) = records.iter().enumerate().find_map(find_address)?;
+    let has_labels =
+        |record: &Record| record.fields().any(|field| is_alike(&unescape(field), LABEL_COLUMN));
     let may_be_header = |record: &Record| {
         record.check(records[entry].field_count()).is_ok()
             && (columns::is_name_of_addresses(&unescape(record.field(column)))
-                || record.fields().any(|field| is_alike(&unescape(field), LABEL_COLUMN)))
+                || has_labels(record))
     };
     let last_filled = |record: &Record| {
         (0..record.field_count()).rfind(|index| !record.field(*index).trim_ascii().is_empty())
     };
-    let candidates = (0..entry).filter(|position| may_be_header(records[*position]));
-    candidates.rev().max_by_key(|position| last_filled(records[*position]))
+    let rank = |position: &usize| {
+        let record = records[*position];
+        (
+            record.field_count() == records[entry].field_count(),
+            has_labels(record),
+            last_filled(record),
+        )
+    };
+    let candidates =
+        (0..entry).filter(|position| *position == 0 || may_be_header(records[*position]));
+    candidates.rev().max_by_key(rank)
 }

@@ -187,6 +187,10 @@ fn main() -> ExitCode {
     if let Command::EmbedText(texts) = command {
         return finish(texts.run(), arguments.json);
     }
+    if let Command::Duplicates(duplicates) = command {
+        let run = |caller: &mut Caller| duplicates.run(caller);
+        return finish(with_caller(arguments.json, NodeKind::Temporary, run), arguments.json);
+    }
     if let Command::Search(search) = command
         && let Some(result) = search.run_without_node()
     {

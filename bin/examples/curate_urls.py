@@ -3,7 +3,7 @@
     dlc infer facebook/dinov2-small urls.parquet --also nsfw=./nsfw --metadata --out rows/
     python curate_urls.py rows/ curated.parquet
 
-The query compares all pairs, which suits about 50,000 images. near_duplicates.py is much faster.
+The query compares all pairs, which suits about 50,000 images. `dlc duplicates` is much faster.
 Both miss many copies that are small and heavily compressed: that example gives the figures.
 """
 

@@ -269,6 +269,8 @@ fn the_jobs_and_tables_of_shared_datasets_stay_whole() {
             }
         };
         rerun_all([0, 0, 0]);
+        let query = "search tables/shards/ --like share/images/red/0.png --model model/net.onnx";
+        assert_eq!(run(&cluster, query)["rows"][0]["file"], "0.tar/red/0.png");
         RgbImage::new(8, 8).save(cluster.dir.join("share/images/blue/2.png")).unwrap();
         rerun_all([1, 0, 1]);
         assert_eq!(run(&cluster, "evaluate tables/files/")["correct"], 5);

@@ -149,7 +149,7 @@ def test_sort_photographs(photos):
     assert read_files(photos) == originals
 
 
-def test_near_duplicates(store, sample):
+def test_the_duplicates_in_a_bucket(store, sample):
     upload_all(store, "data/album", sample)
     originals = list(sample)[::8]
     for name in originals:
@@ -161,9 +161,10 @@ def test_near_duplicates(store, sample):
     embed = ["dlc", "infer", "facebook/dinov2-small", "s3://data/album", "--out", "embeddings/"]
     subprocess.run(embed, check=True)
 
-    output = run("near_duplicates.py", "embeddings/")
+    subprocess.run(["dlc", "duplicates", "embeddings/", "-o", "copies.parquet"], check=True)
 
-    pairs = {frozenset(line.split()[1:]) for line in output}
+    rows = pq.read_table("copies.parquet").to_pylist()
+    pairs = {frozenset([row["file"], row["nearest"]]) for row in rows if not row["keep"]}
     assert pairs == {frozenset([name, f"{name}.copy.jpg"]) for name in originals}
 
 

@@ -30,6 +30,7 @@ FORMS: dict[str, str | bytes] = {
     "title": "Images,\n,\n" + CLEAN,
     "title as wide as the header": "Dataset name,flowers\n" + CLEAN,
     "title with a comma": "Checked today, by Ann\n" + CLEAN.replace(",", ";"),
+    "decimal commas": CLEAN.replace(",", ";").replace("\n", ";1,5\n"),
     "class numbers": CLEAN.replace(",red", ",0").replace(",green", ",1"),
 }
 
@@ -79,6 +80,11 @@ def test_no_job_runs_without_the_labels_that_it_was_given(content: str | bytes, 
 def test_a_labels_file_with_capitals_is_not_overlooked() -> None:
     save("data/Labels.csv", CLEAN)
     assert "rename it to labels.csv" in run("infer colors.onnx data -o rows.csv", 1)
+
+
+def test_a_list_may_have_the_separators_of_windows() -> None:
+    save("all.csv", "path,label\ndata\\red.png,red\n")
+    assert "(1 of 1" in run("infer colors.onnx all.csv -o rows.csv")
 
 
 def test_a_space_that_is_part_of_a_name_stays() -> None:

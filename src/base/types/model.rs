@@ -55,6 +55,14 @@ pub struct ModelIdentity {
     pub also_commits: BTreeMap<String, HubCommit>,
 }
 
+impl ModelIdentity {
+    /// Returns one digest of the aspects of the job's first model, for [`ModelRecord::identity`].
+    pub fn digest_of_first(mut self) -> String {
+        self.aspects.retain(|name, _| !name.contains(" for --"));
+        Digest::of(&serde_json::to_vec(&self.aspects).expect("text is valid JSON")).to_string()
+    }
+}
+
 /// What a part records about the first model of the job that has computed its rows. The file's
 /// metadata has the record as JSON, under the key `dlc.model`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

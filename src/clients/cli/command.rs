@@ -8,6 +8,7 @@ use dlc_types::text::positive;
 use dlc_types::{FileName, JobId};
 
 use crate::CommandError;
+use crate::embeddings::duplicates::DuplicatesArguments;
 use crate::embeddings::search::SearchArguments;
 use crate::files::Retention;
 use crate::jobs::evaluate::EvaluateArguments;
@@ -58,6 +59,11 @@ pub enum Command {
     /// Search a table of embeddings by a text or by an image
     #[command(after_help = "Example: search embeddings/ \"a red bus\" --report hits.html")]
     Search(SearchArguments),
+    /// Group the images of a table of embeddings that show the same picture
+    #[command(
+        after_help = "Example: duplicates embeddings/ -o duplicates.csv --report duplicates.html"
+    )]
+    Duplicates(DuplicatesArguments),
     /// Embed texts with CLIP or SigLIP
     #[command(name = "embed-text")]
     #[command(after_help = "Example: embed-text embeddings/ \"a field of sunflowers\"")]

@@ -7,10 +7,12 @@
 //! | module | command |
 //! |---|---|
 //! | [`classify`] | `infer MODEL TABLE` |
+//! | [`duplicates`] | `duplicates TABLE`, which compares the rows with each other |
 //! | [`examples`] | `train NAME TABLE` |
 //! | [`search`] | `search TABLE` |
 
 pub(crate) mod classify;
+pub(crate) mod duplicates;
 pub(crate) mod examples;
 mod report_images;
 pub(crate) mod search;
@@ -31,6 +33,7 @@ use dlc_types::source::scheme::{SchemeError, check_scheme};
 pub(crate) use self::report_images::Versions;
 use crate::CommandError;
 use crate::error::Failure;
+use crate::jobs::evaluate::LabelledDataset;
 use crate::jobs::infer::UsageError;
 use crate::jobs::infer::dataset::STDIN;
 use crate::models::training_data;
@@ -117,6 +120,16 @@ impl EmbeddingTable {
     fn recorded_dataset(&self) -> Option<&str> {
         // The standard input of this command is not the list from which the table was computed.
         self.job.dataset.as_deref().filter(|dataset| *dataset != STDIN)
+    }
+
+    /// Lists the table's own dataset, if that is readable and has true labels. The user may have
+    /// corrected them since the table was computed.
+    pub(crate) fn list_current_labels(&self) -> Result<Option<LabelledDataset>, CommandError> {
+        let Some(name) = self.recorded_dataset().filter(|_| !self.job.is_appending) else {
+            return Ok(None);
+        };
+        let dataset = LabelledDataset::list_if_readable(name, self.job.column.as_deref())?;
+        Ok(dataset.filter(|dataset| dataset.truth().labelled() > 0))
     }
 
     /// Refuses an output `path` that would replace the table, would keep its job from continuing

@@ -71,6 +71,7 @@ pub fn run(
         }
         Command::Train { name, .. } => models::train(client, name.as_deref()),
         Command::Search(arguments) => arguments.run(client),
+        Command::Duplicates(arguments) => arguments.run(caller),
         Command::EmbedText(arguments) => arguments.run(),
         Command::Models { action } => match action {
             None => models::list(client, caller.node),

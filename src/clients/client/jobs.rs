@@ -92,7 +92,10 @@ impl PreparedJob {
         if let Ok(manifest) = &manifest {
             spec.model_record = Some(registry::describe_first(model, manifest).into());
         }
-        if is_ordinary && model.model.task == OutputKind::Classification {
+        // No node would ever load an invalid manifest.
+        let is_invalid =
+            manifest.as_ref().is_err_and(|error| error.downcast_ref::<RegistryError>().is_some());
+        if is_ordinary && !is_invalid && model.model.task == OutputKind::Classification {
             return Ok(PreparedJob { spec, zero_shot: None, unshared: None });
         }
         let manifest = manifest?;

@@ -6,13 +6,15 @@
 //! | [`metrics`] | accuracy, precision, recall and the confusion matrix |
 //! | [`classification`] | applies them to a job, and puts the result into words |
 //! | [`detection`] | COCO's mean average precision (mAP) |
-//! | [`report`] | the HTML page of `--report`, in `evaluate`, `infer`, `train` and `search` |
+//! | [`duplicates`] | groups the rows whose embeddings are nearly the same |
+//! | [`report`] | the HTML page of `--report`, in `evaluate`, `infer`, `train`, `search` and `duplicates` |
 //! | [`tile`] | draws one row, and finds its nearest neighbors, for a report or for a job's page |
 //! | [`linear_probe`] | fits a linear probe to labelled embeddings, and validates it |
 //! | `spelling` | finds the label that a user has probably meant |
 
 pub mod classification;
 pub mod detection;
+pub mod duplicates;
 mod job;
 pub mod linear_probe;
 pub mod metrics;

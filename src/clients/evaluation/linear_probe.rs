@@ -8,7 +8,7 @@ mod examples;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use dlc_model::linear::{LinearHead, stack_rows};
+use dlc_model::linear::LinearHead;
 use dlc_os::terminal::counted;
 use dlc_types::row::RowImage;
 use ndarray::Array2;
@@ -166,12 +166,14 @@ fn evaluate(examples: &Examples, folds: Vec<Fold>) -> Result<Evaluation, Evaluat
 
 fn fit_to(examples: &Examples, images: &[usize]) -> LinearHead {
     let labels = Vec::from_iter(images.iter().map(|image| examples.class_of(*image)));
-    LinearHead::train(&embeddings(examples, images), &labels, examples.classes.len())
+    LinearHead::train(embeddings(examples, images), &labels, examples.classes.len())
 }
 
 fn embeddings(examples: &Examples, images: &[usize]) -> Array2<f32> {
-    let rows = Vec::from_iter(images.iter().map(|image| examples.images[*image].embedding.clone()));
-    stack_rows(&rows).expect("all examples have the same dimension")
+    let length = examples.images.first().map_or(0, |image| image.embedding.len());
+    let mut values = Vec::with_capacity(images.len() * length);
+    images.iter().for_each(|image| values.extend(&examples.images[*image].embedding));
+    Array2::from_shape_vec((images.len(), length), values).expect("all examples have one length")
 }
 
 /// Removes the mistakes whose label in the dataset is probably wrong, and returns them.

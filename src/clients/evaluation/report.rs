@@ -2,6 +2,7 @@
 //! truth is known.
 
 mod boxes;
+mod duplicates;
 mod embeddings;
 mod gallery;
 mod hits;
@@ -13,6 +14,9 @@ mod sample;
 use dlc_types::model::OutputKind;
 
 pub use self::boxes::render_comparison;
+pub use self::duplicates::{
+    GROUPS_SHOWN_MAX, MEMBERS_SHOWN_MAX, OUTLIERS_SHOWN, ShownGroup, render_duplicates,
+};
 pub use self::gallery::render_gallery;
 pub use self::hits::{Hit, render_hits};
 use self::labels::LabelSections;

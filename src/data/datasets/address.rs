@@ -42,8 +42,14 @@ pub(crate) fn resolve(list: &str, entry: &str) -> Result<String, FileError> {
     {
         return Err(FileError::NoScheme);
     }
-    let mut links_left = LINKS_MAX;
-    resolve_path(list, path, &mut links_left)
+    let resolve = |path: &str| resolve_path(list, path, &mut { LINKS_MAX });
+    let exists = |path: &String| path.starts_with('/') && Path::new(path).exists();
+    let literal = resolve(path)?;
+    // A list from Windows has backslashes.
+    if path.contains('\\') && !exists(&literal) {
+        return Ok(resolve(&path.replace('\\', "/")).ok().filter(exists).unwrap_or(literal));
+    }
+    Ok(literal)
 }
 
 /// Returns whether `entry` of `list` names a file that this machine has. May block.

@@ -28,6 +28,7 @@ mod labels;
 mod listing;
 mod lookup;
 mod managed_tables;
+mod migrations;
 mod missing_paths;
 mod read_ahead;
 mod saved_table;

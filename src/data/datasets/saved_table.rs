@@ -18,6 +18,7 @@ use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::{ByteRange, FilePart, RelativePath};
 
 use self::files::{OpenError, TableFiles};
+pub(crate) use self::manifest::BYTES_MAX as MANIFEST_BYTES_MAX;
 use self::manifest::{EarlierModel, Manifest, Options};
 use dlc_storage::{Root, SourceError};
 
@@ -69,6 +70,8 @@ pub struct RecordedJob {
     pub has_other_embeddings: bool,
     /// Whether `--append` has added the rows of another dataset, which may repeat a name.
     pub has_several_datasets: bool,
+    /// Whether the table has `--append`, so that it may outlive its inputs.
+    pub is_appending: bool,
     /// The dataset of a directory's latest run. A stranger may have chosen it.
     pub dataset: Option<String>,
     /// The value of `--column`, if [`RecordedJob::dataset`] is known.
@@ -163,6 +166,7 @@ impl SavedTable {
         job.has_other_embeddings = !embeddings && keep.iter().any(|name| name == "embedding")
             || manifest.earlier_models.iter().any(|earlier| earlier.options.output != *output);
         job.dataset = manifest.dataset.clone();
+        job.is_appending = manifest.append;
         job.has_several_datasets = manifest.has_several_datasets;
         job.column = manifest.options.column.clone();
         job.rows = manifest.rows;

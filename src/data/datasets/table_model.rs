@@ -2,6 +2,7 @@
 //!
 //! Anyone may have written a table, so the reads are bounded, and each record is validated.
 
+use std::cell::LazyCell;
 use std::fmt;
 use std::path::Path;
 
@@ -13,6 +14,7 @@ use dlc_types::parts::DestinationFile;
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::{FilePart, RelativePath};
 
+use crate::migrations::model_of_manifest;
 use crate::saved_table::files;
 use crate::saved_table::files::{OpenError, TableFiles};
 use dlc_storage::{SourceError, Store};
@@ -177,10 +179,16 @@ pub fn model_of_table(table: &str) -> Result<(RecordedModel, String), TableModel
     let TableFiles { store, files, .. } =
         TableFiles::open(table).map_err(|cause| unreadable(cause.into()))?;
     let mut newest: Option<(RecordedModel, String)> = None;
+    let of_manifest = LazyCell::new(|| {
+        let record = model_of_manifest(&*store).filter(|_| !files::is_single_file(table))?;
+        Some((RecordedModel::validate(record.clone())?, record.identity))
+    });
     for file in files {
         let (model, identity) = match read_model(&*store, &file).map_err(unreadable)? {
             FileModel::Recorded { model, identity } => (model, identity),
-            FileModel::Unrecorded => return Err(TableModelError::Unrecorded(table.into())),
+            FileModel::Unrecorded => {
+                of_manifest.clone().ok_or_else(|| TableModelError::Unrecorded(table.into()))?
+            }
             FileModel::Empty => continue,
         };
         if let Some((first, _)) = newest.filter(|(_, earlier)| *earlier != identity) {

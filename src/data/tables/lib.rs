@@ -83,6 +83,7 @@ pub use self::environment::{
     Cause, Encoder, Environment, Listing, Storage, StorageError, StoredFile, TableLayout, Task,
 };
 pub use self::inspection::{Site, describe_fault, newest_table_lease};
+pub use self::migrations::DECODER_ASPECT;
 pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
 pub use self::staging::{Staging, StagingError};
 pub use self::storage::contents::list_parts;

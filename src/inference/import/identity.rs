@@ -60,9 +60,7 @@ pub fn of_model(manifest: &Manifest, weights: Digest) -> ModelIdentity {
 /// Returns one digest of the aspects of a model, or of the first model of a chain or a bundle.
 /// `weights` is as for [`of_model`].
 pub fn digest_of_first(manifest: &Manifest, weights: Digest) -> String {
-    let mut aspects = of_model(manifest, weights).aspects;
-    aspects.retain(|name, _| !name.contains(" for --"));
-    digest_of(&aspects)
+    of_model(manifest, weights).digest_of_first()
 }
 
 /// Returns the aspects that determine the embeddings of a model, which its labels and its linear

@@ -132,12 +132,15 @@ impl LinearHead {
     /// # Panics
     ///
     /// Panics if there is not one label per sample, or if a class index is not below `classes`.
-    pub fn train(embeddings: &Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
+    pub fn train(mut embeddings: Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
         assert_eq!(embeddings.nrows(), labels.len());
-        let mean = mean_row(embeddings);
-        let centered = embeddings - &mean;
-        let std = mean_row(&centered.pow2()).mapv(|variance| variance.sqrt().max(STD_MIN));
-        let head = LinearHead::fit(&(centered / &std), labels, classes);
+        // In place, because the embeddings may fill most of the memory.
+        let mean = mean_row(&embeddings);
+        embeddings -= &mean;
+        let squares = embeddings.fold_axis(Axis(0), 0.0, |sum, value| sum + value * value);
+        let std = squares.mapv(|sum| (sum / labels.len() as f32).sqrt().max(STD_MIN));
+        embeddings /= &std;
+        let head = LinearHead::fit(&embeddings, labels, classes);
         // Fold the standardization into the head, so that it accepts unmodified embeddings.
         let weights = head.weights / &std;
         let biases = Array1::from(head.biases) - weights.dot(&mean);
@@ -317,7 +320,7 @@ mod tests {
             embeddings
         });
         let embeddings = Array2::from_shape_vec((300, 5), values.collect()).unwrap();
-        let head = LinearHead::train(&embeddings, &labels, 3);
+        let head = LinearHead::train(embeddings.clone(), &labels, 3);
         for (probabilities, label) in head.probabilities(&embeddings).iter().zip(&labels) {
             let best = probabilities.iter().copied().fold(0.0, f32::max);
             assert_eq!(probabilities[*label], best, "{probabilities:?}");

@@ -118,7 +118,10 @@ fn train_on_table(
     let dataset = options.labelled_dataset.as_deref().map(list).transpose()?;
     let mut expected = BTreeSet::new();
     let mut versions = Versions::default();
-    let images = table.read_examples(dataset.as_ref(), &mut expected, &mut versions)?;
+    // A report must not take the table's own dataset for one that the user has named.
+    let own = if dataset.is_none() { table.list_current_labels()? } else { None };
+    let images =
+        table.read_examples(dataset.as_ref().or(own.as_ref()), &mut expected, &mut versions)?;
     let examples = Examples::new(table_name, images, &expected)?;
     let backbone = table.backbone(client, name, options.model.as_deref())?;
     if is_taken(client, name)? {

@@ -33,6 +33,11 @@ impl TableModel {
         &self.recorded
     }
 
+    /// Returns whether the embeddings of both tables can be compared.
+    pub fn is_same(&self, other: &TableModel) -> bool {
+        self.identity == other.identity && self.output == other.output
+    }
+
     /// Returns the options with which the model computes the table's embeddings.
     pub fn request(&self) -> OutputRequest {
         let output = self.output.clone();

@@ -15,6 +15,7 @@ only when they are needed, because the command `dlc` starts through this package
 """
 
 from ._cluster import Cluster, Job, Status, connect
+from ._curation import duplicates, train
 from ._errors import (
     DlcError,
     DlcWarning,
@@ -62,6 +63,7 @@ __all__ = [
     "UnsupportedModelError",
     "VanishedRowsWarning",
     "connect",
+    "duplicates",
     "embed_text",
     "evaluate",
     "infer",
@@ -69,4 +71,5 @@ __all__ = [
     "open_table",
     "search",
     "show",
+    "train",
 ]

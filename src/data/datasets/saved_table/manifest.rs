@@ -11,7 +11,7 @@ use serde::Deserialize;
 use dlc_storage::{FileError, SourceError, Store};
 
 /// The maximum size of a manifest, in bytes.
-const BYTES_MAX: u64 = 64 << 20;
+pub(crate) const BYTES_MAX: u64 = 64 << 20;
 
 /// Why the manifest of a table cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub(super) struct Manifest {
     #[serde(default)]
     vanished: u64,
     #[serde(default)]
-    append: bool,
+    pub(super) append: bool,
     #[serde(default)]
     pub(super) options: Options,
     #[serde(default)]

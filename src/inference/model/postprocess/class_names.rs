@@ -6,6 +6,8 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
+use unicode_normalization::UnicodeNormalization;
+
 /// The name of each class of ImageNet-1k, by its WordNet id. If two classes share a name, one of
 /// them has a more specific name before it, and a `|` between the two.
 static IMAGENET: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
@@ -56,7 +58,7 @@ impl<'a> ClassNames<'a> {
     fn find_by_name(&self, name: &str) -> Option<&'a str> {
         match self.labels.get(name) {
             Some(label) => Some(label),
-            None => *self.by_first_name.get(&name.replace('_', " "))?,
+            None => *self.by_first_name.get(&spelling(name))?,
         }
     }
 
@@ -77,7 +79,12 @@ fn first_name(label: &str) -> String {
         Some((id, synonyms)) if IMAGENET.contains_key(id) => synonyms,
         _ => label,
     };
-    synonyms.split(", ").next().unwrap_or_default().replace('_', " ")
+    spelling(synonyms.split(", ").next().unwrap_or_default())
+}
+
+/// Returns `name` with spaces between its words, and with one Unicode form of its accents.
+fn spelling(name: &str) -> String {
+    name.replace('_', " ").nfc().collect()
 }
 
 #[cfg(test)]
@@ -102,6 +109,7 @@ mod tests {
             }
             assert_eq!(find(&["tench", label], "shark"), None);
         }
+        assert_eq!(find(&["gr\u{fc}n"], "gru\u{308}n").as_deref(), Some("gr\u{fc}n"));
         assert_eq!(IMAGENET.len(), 1_000);
     }
 

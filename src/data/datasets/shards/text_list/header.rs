@@ -121,7 +121,7 @@ fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardE
     };
     let usual_head = read_below_title(records, usual);
     let candidates = match &usual_head {
-        Ok(head) if is_table(head) => Vec::new(),
+        Ok(head) if is_table(head) && has_addresses(head) => Vec::new(),
         Ok(head) => {
             let fields = || leading_records(head).flat_map(Record::fields);
             let occurs = |other: &u8| fields().any(|field| field.contains(other));
@@ -135,8 +135,10 @@ fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardE
     };
     // Even a few regular records are a better explanation than a single column named `id;path`.
     let usual_splits_header = usual_head.as_ref().is_ok_and(|head| head.first.field_count() > 1);
+    // Decimal commas can split a file with semicolons evenly, but then no field is an address.
+    let is_usual_table = usual_head.as_ref().is_ok_and(is_table);
     let is_likely = |head: &Head| {
-        is_table(head)
+        is_table(head) && (!is_usual_table || has_addresses(head))
             || !usual_splits_header && head.regular_rows().any(|row| row.field_count() > 1)
     };
     for delimiter in candidates {
@@ -147,6 +149,10 @@ fn find_delimiter(records: &mut Records, usual: u8) -> Result<(u8, Head), ShardE
         }
     }
     Ok((usual, usual_head?))
+}
+
+fn has_addresses(head: &Head) -> bool {
+    leading_records(head).flat_map(Record::fields).any(is_address)
 }
 
 /// Iterates over the records among which a title, the header and the first entry may be.

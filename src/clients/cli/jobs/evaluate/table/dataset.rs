@@ -4,6 +4,7 @@ use dlc_client::ErrorKind;
 use dlc_datasets::{GroundTruth, GroundTruthError};
 use dlc_evaluation::Thumbnails;
 use dlc_os::progress;
+use dlc_storage::RootError;
 use dlc_types::row::RowImage;
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::RelativePath;
@@ -26,7 +27,28 @@ impl LabelledDataset {
     /// # Errors
     /// The dataset is missing or unreadable.
     pub(crate) fn list(name: &str, column: Option<&str>) -> Result<LabelledDataset, CommandError> {
-        let images = DatasetImages::open(name, column)?;
+        Ok(LabelledDataset::of_images(name, DatasetImages::open(name, column)?)?)
+    }
+
+    /// Like [`LabelledDataset::list`], but returns `None` if the files cannot be listed, as below a
+    /// missing mount. An unusable `labels.csv` is still an error.
+    pub(crate) fn list_if_readable(
+        name: &str,
+        column: Option<&str>,
+    ) -> Result<Option<LabelledDataset>, CommandError> {
+        let Ok(images) = DatasetImages::open(name, column) else { return Ok(None) };
+        match LabelledDataset::of_images(name, images) {
+            Err(
+                error @ UnreadableDataset {
+                    cause: GroundTruthError::Root(RootError::Dataset(_)),
+                    ..
+                },
+            ) => Err(error.into()),
+            listed => Ok(listed.ok()),
+        }
+    }
+
+    fn of_images(name: &str, images: DatasetImages) -> Result<LabelledDataset, UnreadableDataset> {
         let bar = progress::files(0, "listing the dataset");
         bar.unset_length();
         let truth = GroundTruth::list(images.source().clone(), |inputs| bar.set_position(inputs))

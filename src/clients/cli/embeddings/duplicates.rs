@@ -1,0 +1,205 @@
+//! `duplicates`: groups the rows of a table of embeddings that show the same picture.
+
+mod groups;
+mod report;
+mod vectors;
+
+use dlc_client::ErrorKind;
+use dlc_evaluation::duplicates::{self, Recall, Scope};
+use dlc_os::terminal::{counted, notice};
+use dlc_rows::{Column, ColumnType, Record, Schema, Value};
+use dlc_types::model::ModelKey;
+use dlc_types::row::Row;
+use dlc_types::{Digest, ModelName};
+use serde_json::json;
+
+use self::groups::Groups;
+use self::vectors::Vectors;
+use super::EmbeddingTable;
+use crate::error::Failure;
+use crate::jobs::infer::finish_file;
+use crate::output::report::ReportFile;
+use crate::output::table_output::{TableOutput, TablePath, WrittenTable};
+use crate::{Caller, CommandError, CommandOutput};
+
+/// The default threshold of each model. `bin/docs/how-to/duplicates.md` has the measurement.
+const THRESHOLDS: [(&str, f32); 2] =
+    [("facebook/dinov2-small", 0.95), ("google/siglip-base-patch16-224", 0.97)];
+
+/// The arguments of `duplicates`.
+#[derive(Clone, Debug, PartialEq, clap::Args)]
+pub struct DuplicatesArguments {
+    /// A Parquet file or a directory of embeddings, which `infer --out` has written
+    table: String,
+    /// The file for the rows: NAME.csv, NAME.jsonl, NAME.parquet, or - for standard output
+    #[arg(short, long, value_name = "FILE")]
+    out: String,
+    /// The lowest cosine of two duplicates [default: measured for the table's model]
+    #[arg(long, value_name = "COSINE", value_parser = parse_threshold)]
+    threshold: Option<f32>,
+    /// Find the images that are also in this table, such as a test set
+    #[arg(long, value_name = "TABLE")]
+    against: Option<String>,
+    /// Also write a page that shows the groups, and then the outliers
+    #[arg(long, value_name = "PAGE.html")]
+    report: Option<String>,
+    /// The images for the page [default: those from which a directory was computed]
+    #[arg(long, requires = "report")]
+    dataset: Option<String>,
+    /// The dataset's column of images or addresses, as for `infer`
+    #[arg(long, value_name = "NAME", requires = "dataset")]
+    column: Option<String>,
+}
+
+fn parse_threshold(text: &str) -> Result<f32, &'static str> {
+    let threshold = text.parse().ok().filter(|cosine| *cosine > 0.0 && *cosine < 1.0);
+    threshold.ok_or("give a cosine between 0 and 1, such as 0.95. For identical images, use 0.9999")
+}
+
+impl DuplicatesArguments {
+    /// Writes a row for each result of the table. It needs no node, and reads no image.
+    ///
+    /// # Errors
+    /// A table is unusable, its model has no default threshold, or an output cannot be written.
+    pub fn run(&self, caller: &mut Caller) -> Result<CommandOutput, CommandError> {
+        let path = TablePath::new(&self.out, caller)?;
+        let report = self.report.as_deref().map(ReportFile::open).transpose()?;
+        let table = self.open(&self.table)?;
+        let other = self.against.as_deref().map(|name| self.open(name)).transpose()?;
+        if let Some(other) = other.as_ref().filter(|other| !other.model.is_same(&table.model)) {
+            return Err(DuplicatesError::OtherModel(table.name, other.name.clone()).into());
+        }
+        let threshold = self.threshold.map_or_else(|| default_threshold(&table), Ok)?;
+        let output = path.open(schema())?;
+
+        let mut vectors = Vectors::default();
+        vectors.read(&table)?;
+        let own_rows = vectors.files.len();
+        other.iter().try_for_each(|other| vectors.read(other))?;
+        let scope = if other.is_some() { Scope::Against(own_rows) } else { Scope::Within };
+        let found = duplicates::find(vectors.matrix(), scope, threshold);
+        let remarks = Vec::from_iter(found.recall.map(describe_recall));
+        remarks.iter().for_each(|remark| notice(remark));
+        let groups = Groups::new(&vectors.files, own_rows, found);
+
+        let written = write(output, &groups, caller)?;
+        let headline = self.describe(&groups, threshold);
+        if let Some(report) = report {
+            let tables = report::Tables { own: &table, other: other.as_ref() };
+            report.write(&self.render(tables, &vectors, &groups, headline.clone(), remarks)?)?;
+        }
+        let json = json!({
+            "rows": own_rows,
+            "groups": groups.members.len(),
+            "duplicates": groups.count_duplicates(),
+            // A float32 would be printed with false digits.
+            "threshold": threshold.to_string().parse::<f64>().ok(),
+        });
+        let text = match written.shown_path() {
+            Some(path) => format!("{headline}. In {path}, their `keep` is false"),
+            None => headline,
+        };
+        finish_file(written, 0, text, json, caller)
+    }
+
+    fn open(&self, name: &str) -> Result<EmbeddingTable, CommandError> {
+        let table = EmbeddingTable::open_finished(name, true)?;
+        // A moved image would be a duplicate of its own earlier row, and might be deleted for that.
+        table.check_current()?;
+        if table.job.has_several_datasets {
+            return Err(DuplicatesError::SeveralDatasets(name.into()).into());
+        }
+        self.report.iter().chain([&self.out]).try_for_each(|path| table.check_output(path))?;
+        Ok(table)
+    }
+
+    fn describe(&self, groups: &Groups, threshold: f32) -> String {
+        let duplicates = groups.count_duplicates();
+        let images = counted(groups.own_rows as u64, "image");
+        let finding = match &self.against {
+            Some(other) => format!("Also in {other}: {duplicates} of {images}"),
+            None => {
+                let count = counted(groups.members.len() as u64, "group");
+                format!("Duplicates: {duplicates} of {images}, in {count}")
+            }
+        };
+        format!("{finding}, at a cosine of {threshold} or more")
+    }
+}
+
+fn default_threshold(table: &EmbeddingTable) -> Result<f32, DuplicatesError> {
+    let model = table.model.recorded().name();
+    let measured = THRESHOLDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(model));
+    // Another output of the model has other cosines.
+    let measured = measured.filter(|_| table.job.output.is_empty());
+    measured.map(|(_, threshold)| *threshold).ok_or(DuplicatesError::Unmeasured(model.into()))
+}
+
+fn describe_recall(Recall { found, linked }: Recall) -> String {
+    format!(
+        "The table is too large to compare all pairs. In a sample, the search has found {found} of \
+         the {linked} images that have a duplicate."
+    )
+}
+
+fn schema() -> Schema {
+    Schema::new(vec![
+        Column::new("group", 0, ColumnType::Integer),
+        Column::new("keep", 1, ColumnType::Boolean),
+        Column::new("nearest", 2, ColumnType::Text),
+        Column::new("cosine", 3, ColumnType::Float),
+    ])
+}
+
+fn write(
+    output: TableOutput,
+    groups: &Groups,
+    caller: &mut Caller,
+) -> Result<WrittenTable, CommandError> {
+    // No model has computed these rows.
+    let origin =
+        ModelKey::new(ModelName::new("duplicates").expect("a valid name"), Digest([0; 32]));
+    let mut table = output.begin(schema(), &origin, caller)?;
+    for row in groups.rows_by_name() {
+        let nearest = groups.nearest[row];
+        let values = vec![
+            groups.numbers[row].map_or(Value::Null, |number| Value::Integer(number as i64)),
+            Value::Boolean(groups.is_kept(row)),
+            nearest.map_or(Value::Null, |it| Value::Text(groups.files[it.row as usize].clone())),
+            nearest.map_or(Value::Null, |it| Value::Float(it.cosine)),
+        ];
+        let (file, outcome) = (groups.files[row].clone(), Record(values).encode());
+        table.write_row(&Row {
+            index: 0,
+            file,
+            truth: None,
+            kept: None,
+            outcome,
+            identity: None,
+        })?;
+    }
+    table.finish(|_| {})
+}
+
+/// Why a table cannot be searched for duplicates.
+#[derive(Debug, thiserror::Error)]
+enum DuplicatesError {
+    #[error(
+        "no threshold is measured for {0}, and cosines differ between models: try --threshold 0.95, \
+         and look at the groups with --report PAGE.html"
+    )]
+    Unmeasured(String),
+    #[error("{0} and {1} are of different models or outputs: compute both in the same way")]
+    OtherModel(String, String),
+    #[error(
+        "the names in {0} come from several datasets, so one may stand for two images: compute a \
+         table of one directory or list, or compare two tables with --against"
+    )]
+    SeveralDatasets(String),
+}
+
+impl Failure for DuplicatesError {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::InvalidInput
+    }
+}

@@ -1,0 +1,119 @@
+"""`duplicates` against NumPy, and `train` with today's labels."""
+
+# The shared helpers have no annotations, and the type checker has neither pytest nor the wheel.
+# mypy: allow-untyped-calls, allow-untyped-decorators, disable-error-code="import-not-found"
+# mypy: disable-error-code="import-untyped"
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from conftest import COLORS
+from PIL import Image
+from scipy.sparse.csgraph import connected_components
+from tiny_models import write_embedder
+
+import dlc
+from dlc._programs import DLC
+
+EMBEDDER = "embedder/model.onnx"
+LENGTH = 16
+
+
+@pytest.fixture(autouse=True)
+def embedder(workspace: None) -> None:
+    write_embedder(EMBEDDER, LENGTH)
+
+
+def run(line: str, status: int = 0) -> Any:
+    command = [DLC, "--json", *line.split()]
+    ended = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert ended.returncode == status, ended.stderr
+    return ended.stderr if status else json.loads(ended.stdout)
+
+
+def table_of(vectors: Any, prefix: str = "") -> pa.Table:
+    """Returns a table of the embedder with these `vectors`."""
+    real = dlc.infer(EMBEDDER, "photos")
+    columns = {
+        "file": [f"{prefix}{row}.png" for row in range(len(vectors))],
+        "embedding": vectors.tolist(),
+        "error": [None] * len(vectors),
+    }
+    rows = str(len(vectors))
+    return pa.table(columns, real.schema.with_metadata(real.schema.metadata | {b"rows": rows}))
+
+
+def generate(seed: int, rows: int) -> Any:
+    """Returns vectors with chains of ever less similar copies."""
+    random = np.random.default_rng(seed)
+    vectors = random.normal(size=(rows, LENGTH)).astype(np.float32)
+    for copy in random.choice(rows, rows // 4):
+        vectors[copy] = vectors[random.integers(rows)] + random.random() * 0.4 * vectors[copy]
+    return vectors
+
+
+def cosines_of(vectors: Any) -> Any:
+    units = vectors / np.linalg.norm(vectors.astype(float), axis=1, keepdims=True)
+    return units @ units.T - 3 * np.eye(len(vectors))
+
+
+@pytest.mark.parametrize("seed, rows", [(0, 1), (1, 40), (2, 1300)])
+def test_the_groups_are_those_of_numpy(seed: int, rows: int) -> None:
+    vectors = generate(seed, rows)
+    found = dlc.duplicates(table_of(vectors), threshold=0.95).to_pydict()
+    cosines = cosines_of(vectors)
+    _, components = connected_components(cosines >= 0.95)
+    groups = np.array([-1 if group is None else group for group in found["group"]])
+    expected = (components[:, None] == components) & (cosines > -1.5)
+    assert np.array_equal((groups[:, None] == groups) & (groups >= 0) & (cosines > -1.5), expected)
+    assert sorted(components[found["keep"]]) == sorted(set(components))
+    if rows > 1:
+        nearest = [int(name.removesuffix(".png")) for name in found["nearest"]]
+        assert np.allclose(cosines[range(rows), nearest], cosines.max(axis=1), atol=1e-5)
+        assert np.allclose(found["cosine"], cosines.max(axis=1), atol=1e-5)
+
+
+def test_only_the_images_of_the_other_table_count_with_against() -> None:
+    vectors = generate(3, 900)
+    own, other = table_of(vectors[:600]), table_of(vectors[600:], "test/")
+    found = dlc.duplicates(own, against=other, threshold=0.95).to_pydict()
+    assert found["keep"] == (cosines_of(vectors)[:600, 600:].max(axis=1) < 0.95).tolist()
+    assert all(name.startswith("test/") for name in found["nearest"])
+
+
+def test_the_command_needs_a_threshold_and_a_current_table_and_shows_its_groups() -> None:
+    run(f"infer {EMBEDDER} photos -o table/")
+    assert "--threshold" in run("duplicates table/ -o rows.csv", 1)
+    summary = run("duplicates table/ -o rows.csv --threshold 0.999 --report page.html")
+    assert summary == {"rows": 12, "groups": 3, "duplicates": 9, "threshold": 0.999}
+    assert Path("page.html").read_text().count("data:image/jpeg") == 12
+    shutil.move("photos/00.png", "photos/moved.png")
+    run(f"infer {EMBEDDER} photos -o table/")
+    assert "--prune" in run("duplicates table/ -o rows.csv --threshold 0.999", 1)
+
+
+def test_a_table_is_trained_with_the_labels_that_its_dataset_has_today() -> None:
+    Path("pets").mkdir()
+    for number in range(18):
+        color = 250 * np.eye(3)[number % 3] + 9 * (number // 3) * np.eye(3)[(number + 1) % 3]
+        Image.new("RGB", (8, 8), tuple(map(int, color))).save(f"pets/{number}.png")
+
+    def write_labels(names: list[str]) -> None:
+        lines = [f"{number}.png,{names[number % 3]}\n" for number in range(18)]
+        Path("pets/labels.csv").write_text("file,label\n" + "".join(lines))
+
+    write_labels(COLORS)
+    run(f"infer {EMBEDDER} pets -o table/")
+    write_labels(["a", "b", "c"])
+    assert dlc.train("kinds", "table/")["labels"] == ["a", "b", "c"]
+    in_memory = dlc.infer(EMBEDDER, "pets")
+    assert dlc.train("kinds", in_memory, dataset="pets")["accuracy"] == 1
+    Path("pets").rename("unmounted")
+    assert dlc.train("kinds", "table/")["labels"] == sorted(COLORS)

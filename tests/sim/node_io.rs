@@ -19,6 +19,7 @@ use dlc_transport::push::Targets;
 use dlc_types::encoding::stored::Stored as _;
 use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::metrics::accuracy::Accuracy;
+use dlc_types::parts::ShortDigest;
 use dlc_types::outcome::{Outcome, RowBytes};
 use dlc_types::source::listing::{ListedFile, Locator};
 use dlc_types::{Blob, BlobId, Digest, FileName, JobId, LocatedBlob, NodeId, Time, UploadedFile};
@@ -344,6 +345,7 @@ impl Sim {
         }
         let result = TaskResult {
             unfinished: suspended,
+            digests: digests_of(&assignment),
             runner_failure,
             choice: crate::precision::choice(id, assignment.model.precision),
             ..TaskResult::new(assignment.id, rows, Duration::ZERO)
@@ -357,4 +359,14 @@ impl Sim {
             sim.handle_node(id, NodeEvent::TaskDone(result));
         });
     }
+}
+
+/// Returns the digests that the rows of `task` record.
+fn digests_of(task: &Task) -> Vec<(u32, ShortDigest)> {
+    let mut digests = Vec::new();
+    for input in task.inputs.iter().filter(|input| input.needs_digest) {
+        let digest = input.content.locator().and_then(crate::parts::digest_of);
+        digests.extend(digest.map(|digest| (input.index, digest)));
+    }
+    digests
 }

@@ -37,7 +37,7 @@ use dlc_types::{BlobId, JobId, Rng, Time};
 
 use self::checks::History;
 use self::crash_points::CrashPoint;
-pub use self::dataset::{Night, outcome_of};
+pub use self::dataset::{Night, digest_of, outcome_of};
 use self::storage::{MemoryEnvironment, MemoryStorage, Mishap};
 pub use self::storage::{PlainEncoder, read_part};
 use crate::clients::model_key;

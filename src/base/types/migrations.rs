@@ -287,7 +287,12 @@ impl From<ListedIdentityV5> for Option<Identity> {
 /// it. Only the jobs from version 3 on are resumed.
 pub fn is_digest_of_page(page: &Vec<ListedFile>, digest: Digest) -> bool {
     let is_digest_in = |version: u8| {
-        let files = Vec::from_iter(page.iter().map(|file| (file, false)));
+        let mut files = Vec::new();
+        for ListedFile { key, truth, locator, kept, identity } in page {
+            let identity = identity
+                .map(|new| (new.key, new.kind, new.number, new.revision, new.content, new.variant));
+            files.push((key, truth, locator, kept, identity, false));
+        }
         digest == Digest::of(&encode(&(Vec::<ListedFile>::FORMAT.tag, version, files)))
     };
     digest == Digest::of(&page.to_stored()) || (3..=5).any(is_digest_in)

@@ -32,7 +32,7 @@ use crate::migrations::TableChangesV5;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::identity::{Identity, IdentityKind, hash};
+pub use self::identity::{Identity, IdentityKind, ShortDigest, hash};
 pub use self::inspection::{
     AccessFault, Inspection, InspectionRequest, Landmark, MarkerId, Observation, PlacedMarker,
     Sight, TableLeaseStamp,
@@ -206,6 +206,9 @@ pub struct RunSummary {
     /// Why `--prune` has removed nothing, as a phrase that can follow "because".
     #[serde(default, deserialize_with = "since::<5, _, _>")]
     pub prune_refusal: Option<String>,
+    /// How many of the `unchanged` rows have got an [update](crate::row::Row::is_update).
+    #[serde(default, deserialize_with = "since::<6, _, _>")]
+    pub updated: u64,
 }
 
 /// The parts that a complete manifest lists, and that its table lacks.
@@ -219,6 +222,8 @@ pub struct MissingParts {
 
 /// Why a run with `--append` does not compute a file or a shard that has results.
 pub const CHANGED_INPUT: &str = "its file has changed, and --append never replaces a result";
+/// The reason in an [update](crate::row::Row::is_update).
+pub const SAME_IMAGE: &str = "its image has not changed, so it keeps its earlier result";
 
 impl RunSummary {
     /// The maximum length of each list of names.
@@ -338,7 +343,7 @@ pub struct Verdict {
 }
 
 /// How an input compares with its row from an earlier run. The model runs on the input unless it is
-/// `Unchanged` or `Conflicting`.
+/// `Unchanged`, `Conflicting` or `SameImage`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InputState {
     /// The row is up to date, so the job leaves the input out.
@@ -350,10 +355,14 @@ pub enum InputState {
     New,
     /// The earlier row is an error.
     Failed,
-    /// The image or its shard has changed in size, modification time, ETag or digest.
+    /// The image has another digest. If its row has no digest, the image or its shard has another
+    /// size, modification time or ETag.
     Changed,
-    /// The image is the same, but its row needs another true label, name or kept value.
-    Relabelled,
+    /// The file has another stamp or change time, and only its digest can tell whether it has
+    /// another image.
+    Touched,
+    /// The result stays, but its row needs another stamp, true label, name or kept value.
+    SameImage,
     /// The image may have changed, because its version (such as its size and modification time) is
     /// unknown, now or in the earlier run.
     Unknown,
@@ -367,8 +376,11 @@ impl InputState {
     /// or its result stays.
     pub fn reason_to_repeat(self) -> Option<&'static str> {
         match self {
-            InputState::Unchanged | InputState::Conflicting | InputState::New => None,
-            InputState::Relabelled => Some("its true label, its name or a kept value has changed"),
+            InputState::Unchanged
+            | InputState::Conflicting
+            | InputState::New
+            | InputState::SameImage => None,
+            InputState::Touched => Some("its file may have changed, and could not be compared"),
             InputState::Incomplete => Some("some of its members have no result"),
             InputState::Failed => Some("its row is an error"),
             InputState::Changed => Some("its file has changed in size, time, ETag or digest"),

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::stored::{Stored, StoredFormat, converted};
 use crate::migrations::OutcomeV4;
 use crate::outcome::{Outcome, RowBytes};
-use crate::parts::{Identity, hash};
+use crate::parts::{Identity, SAME_IMAGE, hash};
 use crate::source::omissions::Tally;
 
 /// A result row.
@@ -31,6 +31,12 @@ impl Row {
     /// Returns whether the row only tells the writer of a skipped path, and is thus no error.
     fn is_skipped_path(&self) -> bool {
         self.identity.is_some_and(|identity| identity.kind.is_skipped())
+    }
+
+    /// Returns whether the row is an *update*: it has no result, and only tells the writer the
+    /// current identity, name, true label and kept values of an earlier result.
+    pub fn is_update(&self) -> bool {
+        matches!(&self.outcome, Outcome::Unread(reason) if reason == SAME_IMAGE)
     }
 
     /// Returns the size of the row's name, true label and values, in bytes.
@@ -73,6 +79,11 @@ impl RowImage {
         RowImage { file: file.into(), version: Some(version) }
     }
 
+    /// Returns whether a table has recorded the image's version.
+    pub fn is_of_table(&self) -> bool {
+        self.version.is_some()
+    }
+
     /// Returns whether the row was computed from the file or the shard with this `version`, which
     /// is a stamp, or the digest of a file in SDFS.
     pub fn has_version(&self, version: &impl Serialize) -> bool {
@@ -87,7 +98,7 @@ impl Stored for Vec<Row> {
 /// Counts the error rows among `rows` by their causes.
 pub fn count_errors(rows: &[Row]) -> Tally {
     let mut errors = Tally::default();
-    for row in rows.iter().filter(|row| !row.is_skipped_path()) {
+    for row in rows.iter().filter(|row| !row.is_skipped_path() && !row.is_update()) {
         if let Err(cause) = row.outcome.row() {
             errors.add(cause, &row.file);
         }

@@ -35,8 +35,24 @@ use crate::CommandError;
 use crate::error::Failure;
 use crate::jobs::evaluate::LabelledDataset;
 use crate::jobs::infer::UsageError;
-use crate::jobs::infer::dataset::STDIN;
 use crate::models::training_data;
+
+/// What the user has said about the model of a table.
+#[derive(Clone, Copy)]
+pub(crate) enum ModelHint<'a> {
+    None,
+    /// The command works only with the usual embeddings of the model that the table records.
+    Implied,
+    /// The value of `--model`. It also stands in for a record that another program has dropped.
+    Named(&'a str),
+}
+
+impl<'a> ModelHint<'a> {
+    /// Returns the hint of the option `--model`, which is `default` if the option is missing.
+    pub(crate) fn of(option: &'a Option<String>, default: ModelHint<'a>) -> ModelHint<'a> {
+        option.as_deref().map_or(default, ModelHint::Named)
+    }
+}
 
 /// A table of embeddings that one model has computed.
 pub(crate) struct EmbeddingTable {
@@ -48,11 +64,11 @@ pub(crate) struct EmbeddingTable {
 }
 
 impl EmbeddingTable {
-    /// Opens the table `name`. `is_model_named` says whether the user vouches for its model.
+    /// Opens the table `name`.
     ///
     /// # Errors
     /// The table is unreadable, has no embeddings, or does not record one model for all its rows.
-    pub(crate) fn open(name: &str, is_model_named: bool) -> Result<EmbeddingTable, CommandError> {
+    pub(crate) fn open(name: &str, hint: ModelHint) -> Result<EmbeddingTable, CommandError> {
         check_scheme(name).map_err(TableError::Scheme)?;
         let table = SavedTable::open(name)?;
         let job = table.recorded_job()?;
@@ -65,11 +81,21 @@ impl EmbeddingTable {
         if job.is_concatenated {
             return Err(TableError::Unusable(name.into(), Obstacle::Concatenated).into());
         }
-        if job.lacks_options && !is_model_named {
+        if job.lacks_options && matches!(hint, ModelHint::None) {
             return Err(TableError::Unproven(name.into()).into());
         }
-        let (recorded, identity) = dlc_datasets::model_of_table(name).map_err(TableError::Model)?;
-        let model = TableModel::new(recorded, identity, job.output.clone());
+        let model = match (dlc_datasets::model_of_table(name), hint) {
+            (Ok((recorded, identity)), _) => {
+                TableModel::new(recorded, identity, job.output.clone())
+            }
+            (Err(TableModelError::Unrecorded(_)), ModelHint::Named(model)) => {
+                TableModel::named(model)
+            }
+            (Err(error @ TableModelError::Unrecorded(_)), _) => {
+                return Err(TableError::Unrecorded(error).into());
+            }
+            (Err(error), _) => return Err(TableError::Model(error).into()),
+        };
         Ok(EmbeddingTable { name: name.into(), table, job, model })
     }
 
@@ -80,9 +106,9 @@ impl EmbeddingTable {
     /// have both the old and the new row of an image.
     pub(crate) fn open_finished(
         name: &str,
-        is_model_named: bool,
+        hint: ModelHint,
     ) -> Result<EmbeddingTable, CommandError> {
-        let table = EmbeddingTable::open(name, is_model_named)?;
+        let table = EmbeddingTable::open(name, hint)?;
         // A table has no manifest until its first run completes.
         if table.job.is_unfinished && table.table.is_directory() || table.job.lacks_manifest {
             return Err(TableError::Unfinished(name.into()).into());
@@ -111,25 +137,24 @@ impl EmbeddingTable {
     /// training data.
     pub(crate) fn addresses(&self, client: &mut Client) -> Result<Vec<String>, ClientError> {
         let mut addresses = vec![training_data::real_path(&self.name)];
-        if let Some(dataset) = self.recorded_dataset() {
+        if let Some(dataset) = self.job.lasting_dataset() {
             addresses.push(training_data::address(client, dataset)?);
         }
         Ok(addresses)
     }
 
-    fn recorded_dataset(&self) -> Option<&str> {
-        // The standard input of this command is not the list from which the table was computed.
-        self.job.dataset.as_deref().filter(|dataset| *dataset != STDIN)
+    /// Lists the dataset `name`, whose images or addresses are in `column`, for the table's rows.
+    pub(crate) fn list_labels(
+        &self,
+        name: &str,
+        column: Option<&str>,
+    ) -> Result<LabelledDataset, CommandError> {
+        LabelledDataset::list(name, column, &self.table, &self.job)
     }
 
-    /// Lists the table's own dataset, if that is readable and has true labels. The user may have
-    /// corrected them since the table was computed.
+    /// See [`LabelledDataset::list_own`].
     pub(crate) fn list_current_labels(&self) -> Result<Option<LabelledDataset>, CommandError> {
-        let Some(name) = self.recorded_dataset().filter(|_| !self.job.is_appending) else {
-            return Ok(None);
-        };
-        let dataset = LabelledDataset::list_if_readable(name, self.job.column.as_deref())?;
-        Ok(dataset.filter(|dataset| dataset.truth().labelled() > 0))
+        LabelledDataset::list_own(&self.table, &self.job)
     }
 
     /// Refuses an output `path` that would replace the table, would keep its job from continuing
@@ -185,6 +210,17 @@ impl EmbeddingTable {
         &self,
         action: &'static str,
         compute: impl Fn(Vec<EmbeddingRow>) -> T + Sync,
+        visit: impl FnMut(T) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
+        self.scan_keeping(&[], action, compute, visit)
+    }
+
+    /// Works like [`EmbeddingTable::scan`], and also reads the columns `kept`.
+    fn scan_keeping<T: Send>(
+        &self,
+        kept: &[String],
+        action: &'static str,
+        compute: impl Fn(Vec<EmbeddingRow>) -> T + Sync,
         mut visit: impl FnMut(T) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
         let bar = progress::files(self.job.rows.unwrap_or(0), action);
@@ -193,6 +229,7 @@ impl EmbeddingTable {
         }
         let mut total = 0;
         self.table.scan_embeddings(
+            kept,
             |rows| (rows.len(), compute(rows)),
             |(count, result)| {
                 bar.inc(count as u64);
@@ -263,6 +300,8 @@ enum TableError {
     OutputInTable(String),
     #[error("{0}: let one model compute the table again, with --out NAME.parquet or a new DIR/")]
     Model(TableModelError),
+    #[error("{0}, as after pandas or DuckDB has written it: name that model with --model")]
+    Unrecorded(TableModelError),
     #[error(
         "{table} was computed by {recorded}, from which {named} differs in its weights or settings: \
          name that model with --model, or compute a new table"

@@ -50,7 +50,7 @@ pub struct PreparedJob {
     /// The job's specification. [`OutputSpec::parameters`] is filled in at submission.
     pub spec: JobSpec,
     /// The zero-shot labels that replace the model's own.
-    zero_shot: Option<LabelSet>,
+    pub zero_shot: Option<LabelSet>,
     /// The dataset to upload with the job, if no node can read it in place.
     pub unshared: Option<Unshared>,
 }

@@ -311,7 +311,7 @@ fn describe(summary @ JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "accuracy": info.accuracy.as_ref().and_then(Accuracy::ratio),
         "problem": info.problem,
         "out": info.parts.as_ref().map(|(parts, _)| &parts.root),
-        "unchanged": progress.map_or(0, |progress| progress.unchanged),
+        "unchanged": progress.map_or(0, |progress| progress.kept_rows()),
         "stale": info.run().map_or(0, |run| run.stale.total()),
         "vanished": info.run().map_or(0, |run| run.vanished),
         "removed": info.run().map_or(0, |run| run.removed),

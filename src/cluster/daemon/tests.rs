@@ -382,6 +382,7 @@ fn assigned(index: u32, counter: u64, content: &[u8], holders: Vec<Member>) -> T
         holders,
         image: None,
         version: None,
+        needs_digest: false,
     }
 }
 

@@ -312,7 +312,14 @@ impl Worker {
         // successfully before. Reading it again shows whether the dataset is still accessible.
         if let Some((Canary { index, content }, holders)) = assignment.canary {
             let holders = live_holders(&holders, view);
-            inputs.push(TaskInput { index, content, holders, image: None, version: None });
+            inputs.push(TaskInput {
+                index,
+                content,
+                holders,
+                image: None,
+                version: None,
+                needs_digest: false,
+            });
         }
         let mut prefetches = Vec::new();
         for UpcomingJob { job, model, decoding, depth } in assignment.upcoming {
@@ -352,12 +359,15 @@ impl Worker {
     }
 
     /// Ends the running task and reports its result. Results of other tasks are ignored.
-    pub fn handle_result(&mut self, now: Time, result: TaskResult) {
+    pub fn handle_result(&mut self, now: Time, mut result: TaskResult) {
         let Some(task) = self.running.take_if(|task| task.assigned.id == result.id) else { return };
         self.token += 1;
         self.models.handle_task_result(now, &task.model, &result);
-        let report = task.report(result, &mut self.rows);
         let job = task.assigned.job;
+        if let Some(lease) = self.leases.get_mut(&job) {
+            lease.complete_digests(&mut result);
+        }
+        let report = task.report(result, &mut self.rows);
         let mut unfinished = report.unfinished.clone();
         // Unlike tiles, a call also survives a task that lacks its input.
         if task.calls_endpoint {

@@ -38,7 +38,7 @@ impl Census {
             && Instant::now() < deadline
         {
             match entries.next().transpose()? {
-                Some(Entry { kind: EntryKind::File(stamp), .. }) => {
+                Some(Entry { kind: EntryKind::File(stamp, _), .. }) => {
                     self.counted_bytes = self.counted_bytes.saturating_add(stamp.bytes);
                 }
                 Some(_) => {}

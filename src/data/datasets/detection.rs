@@ -170,7 +170,7 @@ impl Source {
             let Entry { path, kind } = entry?;
             let name = path.as_path();
             match kind {
-                EntryKind::File(_) => census.images.push(path),
+                EntryKind::File(..) => census.images.push(path),
                 EntryKind::Failed(_) if has_image_extension(name) => census.images.push(path),
                 EntryKind::Failed(_) | EntryKind::Skipped(Skip::Shard(_) | Skip::Unusable(_)) => {
                     if let Some(format) = shard_format(name)

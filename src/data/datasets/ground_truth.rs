@@ -1,9 +1,9 @@
 //! The inputs of a dataset with their true labels, for matching with the rows of a table.
 //!
 //! The dataset is listed as a job would list it, so the inputs have the same keys and labels.
-//! Memory grows by 28 bytes per input, because only a digest of each key is kept.
+//! Memory grows by 40 bytes per input, because only digests of its key and its address are kept.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use dlc_types::parts::{hash, without_signature};
@@ -44,6 +44,8 @@ pub enum GroundTruthError {
 /// What is kept of one input.
 struct Input {
     key: PathKey,
+    /// The absolute path or the address of the image.
+    address: PathKey,
     /// An index into [`GroundTruth::labels`], or [`UNLABELLED`] or [`AMBIGUOUS`].
     label: u32,
     /// A hash of where the image is.
@@ -64,11 +66,15 @@ pub struct GroundTruth {
     /// The image file or the shard with the highest revision.
     newest_file: Option<FilePart>,
     selection: Arc<Selection>,
+    /// The directory of the dataset.
+    root: String,
+    /// The directory to which the names of rows are relative, if rows are matched by address.
+    root_of_rows: Option<String>,
 }
 
 impl GroundTruth {
     /// Lists `source`, and reports the number of inputs so far to `on_progress`. Shards are read in
-    /// full. May block.
+    /// full. Call [`GroundTruth::prepare_for`] next. May block.
     ///
     /// # Errors
     /// The dataset, one of its shards or its `labels.csv` cannot be read.
@@ -76,7 +82,8 @@ impl GroundTruth {
         mut source: Source,
         on_progress: impl Fn(u64),
     ) -> Result<GroundTruth, GroundTruthError> {
-        let mut truth = GroundTruth::default();
+        let root = source.store().path().to_string_lossy().into_owned();
+        let mut truth = GroundTruth { root, ..GroundTruth::default() };
         let mut listing = Listing::new(source.clone(), Cursor::default())?;
         loop {
             let page = listing.next_page()?;
@@ -100,9 +107,32 @@ impl GroundTruth {
                 break;
             }
         }
-        truth.inputs.sort_by_key(|input| input.key);
-        mark_ambiguous(&mut truth.inputs);
         Ok(GroundTruth { selection: source.selection, ..truth })
+    }
+
+    /// Prepares to match the rows of a table, of which `names` are a sample. `root` is the directory
+    /// from which the table was computed, if that is known.
+    ///
+    /// A list may spell the paths of the same images differently. So rows are matched by the
+    /// addresses of their images if more of the sample match that way than by their names.
+    pub fn prepare_for(mut self, names: &[String], root: Option<&str>) -> GroundTruth {
+        let root = root.unwrap_or_default();
+        let keys = HashSet::<_>::from_iter(names.iter().map(|name| match_key(name)));
+        let addresses = HashSet::<_>::from_iter(names.iter().map(|name| address_key(root, name)));
+        let by_name = self.inputs.iter().filter(|input| keys.contains(&input.key));
+        let by_address = self.inputs.iter().filter(|input| addresses.contains(&input.address));
+        if by_address.count() > by_name.count() {
+            self.inputs.iter_mut().for_each(|input| input.key = input.address);
+            self.root_of_rows = Some(root.into());
+        }
+        self.inputs.sort_by_key(|input| input.key);
+        mark_ambiguous(&mut self.inputs);
+        self
+    }
+
+    /// Returns whether the rows name their images as the dataset does.
+    pub fn has_names_of_rows(&self) -> bool {
+        self.root_of_rows.is_none()
     }
 
     fn add(&mut self, inputs: Vec<ListedFile>) -> Result<(), GroundTruthError> {
@@ -110,6 +140,10 @@ impl GroundTruth {
             let place = match locator.as_ref().ok().and_then(Locator::url) {
                 Some(url) => hash(&without_signature(url)) as u32,
                 None => hash(&locator.as_ref().ok()) as u32,
+            };
+            let address = match &locator {
+                Ok(Locator::Address(address)) => match_key(address),
+                _ => address_key(&self.root, &key),
             };
             if let Ok(
                 Locator::Bytes(file) | Locator::Row { file, .. } | Locator::Compressed { file, .. },
@@ -123,7 +157,7 @@ impl GroundTruth {
             if self.labels_bytes > LABELS_BYTES_MAX {
                 return Err(GroundTruthError::TooManyLabels);
             }
-            self.inputs.push(Input { key: match_key(&key), label, place });
+            self.inputs.push(Input { key: match_key(&key), address, label, place });
             self.first_key.get_or_insert(key);
         }
         Ok(())
@@ -173,6 +207,14 @@ fn match_key(key: &str) -> PathKey {
     path_key(&without_signature(key))
 }
 
+/// Returns the key of the address that a `name` has, if it is relative to `root`.
+fn address_key(root: &str, name: &str) -> PathKey {
+    if name.starts_with('/') || name.contains("://") {
+        return match_key(name);
+    }
+    match_key(&format!("{}/{}", root.trim_end_matches('/'), name.trim_start_matches("./")))
+}
+
 /// Marks the sorted `inputs` whose rows cannot be told apart, although their labels differ. For
 /// example, two lists in different directories may both have the entry `1.jpg`.
 fn mark_ambiguous(inputs: &mut [Input]) {
@@ -213,8 +255,11 @@ pub enum Match<'a> {
 impl<'a> Matcher<'a> {
     /// Matches the next row, whose column `file` is `key`.
     pub fn match_row(&mut self, key: &str) -> Match<'a> {
-        let GroundTruth { inputs, labels, .. } = self.truth;
-        let key = match_key(key);
+        let GroundTruth { inputs, labels, root_of_rows, .. } = self.truth;
+        let key = match root_of_rows {
+            Some(root) => address_key(root, key),
+            None => match_key(key),
+        };
         let first = inputs.partition_point(|input| input.key < key);
         let label_at = |position: usize| match inputs.get(position) {
             Some(input) if input.key == key => Some(input.label),

@@ -82,7 +82,7 @@ fn examine_together(
 /// Returns the range to read to find out whether a file is an image, or `None` if no read is
 /// needed. To save requests, a common non-image extension is trusted in a remote store.
 fn header_to_read(store: &dyn Store, Entry { path, kind }: &Entry) -> Option<FilePart> {
-    let EntryKind::File(stamp) = kind else { return None };
+    let EntryKind::File(stamp, _) = kind else { return None };
     let name = path.as_path();
     let is_known = has_image_extension(name)
         || shard_format(name).is_some()
@@ -104,10 +104,10 @@ fn examine(store: &dyn Store, entry: Entry) -> Result<Entry, RootError> {
         (kind, Some(Err(SourceError::File(FileError::Download(_))))) => kind,
         (_, Some(Err(SourceError::File(error)))) => classify_unreadable(name, error),
         (kind, Some(Ok(header))) if is_image_header(&header) => kind,
-        (EntryKind::File(stamp), _) if shard_format(name).is_some() => {
+        (EntryKind::File(stamp, _), _) if shard_format(name).is_some() => {
             EntryKind::Skipped(Skip::Shard(stamp))
         }
-        (EntryKind::File(_), _) if !has_image_extension(name) => {
+        (EntryKind::File(..), _) if !has_image_extension(name) => {
             EntryKind::Skipped(Skip::NotAnImage)
         }
         (EntryKind::Skipped(Skip::Unusable(error)), _) if has_image_extension(name) => {

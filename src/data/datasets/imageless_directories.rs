@@ -50,7 +50,7 @@ impl Iterator for ImagelessDirectories {
         if let Ok(Entry { path, kind }) = &entry {
             match kind {
                 // The entries of a list may name the images beside it.
-                EntryKind::File(_)
+                EntryKind::File(..)
                 | EntryKind::Failed(_)
                 | EntryKind::Skipped(Skip::StrayImage) => {
                     path.0[..].clone_into(&mut self.last_input);

@@ -194,7 +194,7 @@ impl Labels {
             if self.get(&path).is_some() {
                 return Ok(None);
             }
-            if matches!(entry.kind, EntryKind::File(_)) {
+            if matches!(entry.kind, EntryKind::File(..)) {
                 first_image.get_or_insert(path);
             }
         }

@@ -20,6 +20,7 @@ mod alternatives;
 mod census;
 mod content;
 mod detection;
+mod digests;
 mod error;
 mod ground_truth;
 mod image_files;
@@ -40,6 +41,7 @@ mod table_model;
 pub mod witnesses;
 
 pub use self::content::ContentError;
+pub use self::digests::hash_files;
 pub use self::ground_truth::{GroundTruth, GroundTruthError, Match, Matcher};
 pub use self::image_files::local_images;
 pub use self::labels::{LABELS_FILE, Labels, LabelsError, Split, is_labels_file};

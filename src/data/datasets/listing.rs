@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use dlc_types::parts::{Identity, IdentityKind, NamedIdentity};
 use dlc_types::source::listing::{
-    Cursor, FilePart, ListedFile, ListedPage, Locator, PAGE_BYTES_MAX, PAGE_INPUTS_MAX,
+    ChangeTime, Cursor, FilePart, ListedFile, ListedPage, Locator, PAGE_BYTES_MAX, PAGE_INPUTS_MAX,
     PAGE_SHARDS_MAX, RelativePath, Survey,
 };
 use dlc_types::source::patterns::compare_natural;
@@ -173,8 +173,12 @@ impl Listing {
         let mut bytes = 0;
         while let Some(Entry { path, kind }) = self.entries.next().transpose()? {
             let mut failure_kind = IdentityKind::Unread;
+            let mut change_time = ChangeTime::default();
             let file = match kind {
-                EntryKind::File(stamp) => Ok(FilePart::whole(path.clone(), stamp)),
+                EntryKind::File(stamp, time) => {
+                    change_time = time;
+                    Ok(FilePart::whole(path.clone(), stamp))
+                }
                 EntryKind::Failed(error) => Err(error.to_string()),
                 EntryKind::Skipped(_) if is_labels_file(&path) => continue,
                 EntryKind::Skipped(_) if self.labels.has_overlooked(&path) => {
@@ -209,7 +213,9 @@ impl Listing {
                     }
                 }
                 file => {
-                    let input = self.input(&path, file, failure_kind);
+                    let mut input = self.input(&path, file, failure_kind);
+                    input.identity =
+                        input.identity.map(|identity| identity.changed_at(change_time));
                     bytes += text_bytes(&input);
                     page.files.push(input);
                 }

@@ -5,21 +5,23 @@ mod embeddings;
 pub(crate) mod files;
 mod manifest;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use dlc_rows::{ReadError, TableFile, TableFormat, TableReader};
+use dlc_rows::{ReadError, Schema, TableFile, TableFormat, TableReader};
 use dlc_tables::part::{DamagedPart, PART_BYTES_MAX, PartIndex};
 use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
-use dlc_types::parts::{DestinationFile, VanishedWarning};
+use dlc_types::parts::{DestinationFile, Identity, VanishedWarning};
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::{ByteRange, FilePart, RelativePath};
 
 use self::files::{OpenError, TableFiles};
 pub(crate) use self::manifest::BYTES_MAX as MANIFEST_BYTES_MAX;
 use self::manifest::{EarlierModel, Manifest, Options};
+use crate::Source;
 use dlc_storage::{Root, SourceError};
 
 /// A table of results cannot be read.
@@ -92,6 +94,13 @@ pub struct RecordedJob {
     pub lacks_manifest: bool,
     /// The warning of the results of vanished inputs that the last run has left.
     pub vanished: Option<VanishedWarning>,
+}
+
+impl RecordedJob {
+    /// Returns [`RecordedJob::dataset`], unless that was a list on standard input.
+    pub fn lasting_dataset(&self) -> Option<&str> {
+        self.dataset.as_deref().filter(|dataset| *dataset != "-")
+    }
 }
 
 /// An open table of results. All its methods may block.
@@ -177,6 +186,44 @@ impl SavedTable {
         });
         job.vanished = manifest.vanished_warning();
         Ok(job)
+    }
+
+    /// Returns whether the rows come from shards that `source` still has, in the same versions. The
+    /// true labels that the table records are then current.
+    ///
+    /// # Errors
+    /// A part is unreadable or damaged.
+    pub fn has_shards_of(&self, source: &Source) -> Result<bool, SavedTableError> {
+        let mut recorded = BTreeSet::new();
+        for file in self.files() {
+            for (input, _) in file.load()?.1.into_inputs() {
+                if input.kind.is_member() {
+                    recorded.insert((input.key, input.revision));
+                } else if !input.kind.is_fault() {
+                    return Ok(false);
+                }
+            }
+        }
+        let has_members = !recorded.is_empty();
+        let detected = source.clone().detect_format().ok().filter(|_| has_members);
+        let Some(shards) = detected.and_then(|source| source.files().ok()) else {
+            return Ok(false);
+        };
+        for shard in shards.flatten() {
+            let Identity { key, revision, .. } = Identity::of_shard(&shard.path.0, shard.stamp);
+            recorded.remove(&(key, revision));
+        }
+        Ok(recorded.is_empty())
+    }
+
+    /// Returns the column `file` of up to `count` rows.
+    ///
+    /// # Errors
+    /// The newest file is unreadable or malformed.
+    pub fn sample_names(&self, count: usize) -> Result<Vec<String>, SavedTableError> {
+        let schema = Schema::new(Vec::new());
+        self.newest()
+            .read(|reader| reader.rows(&schema)?.take(count).map(|row| Ok(row?.file)).collect())
     }
 
     /// Returns whether the table is a directory, and not a single file.

@@ -31,8 +31,8 @@ fn examine(entry: Entry, format: Format, glob: Option<&Glob>) -> Entry {
         // A shard that is a broken link stands for many inputs, and must not merely be counted.
         EntryKind::Skipped(Skip::Unusable(error)) if is_shard => EntryKind::Failed(error),
         kind if is_shard => kind,
-        EntryKind::File(_) if has_image_extension(path) => EntryKind::Skipped(Skip::StrayImage),
-        EntryKind::File(_) => EntryKind::Skipped(Skip::NotAnImage),
+        EntryKind::File(..) if has_image_extension(path) => EntryKind::Skipped(Skip::StrayImage),
+        EntryKind::File(..) => EntryKind::Skipped(Skip::NotAnImage),
         // An extension such as `.json` shows that the unreadable entry is a file, and it is no
         // shard. Without one, the entry stays failed, because it may be a directory of shards.
         EntryKind::Failed(error) if has_data_extension(path) => {

@@ -142,7 +142,7 @@ impl Source {
         &self,
     ) -> Result<impl Iterator<Item = Result<FilePart, RootError>>, RootError> {
         Ok(self.entries(None)?.filter_map(|entry| match entry {
-            Ok(Entry { path, kind: EntryKind::File(stamp) }) => {
+            Ok(Entry { path, kind: EntryKind::File(stamp, _) }) => {
                 Some(Ok(FilePart::whole(path, stamp)))
             }
             Ok(_) => None,

@@ -75,7 +75,7 @@ impl Tree {
     /// Returns each local entry's path, followed by its error or by why it is skipped.
     fn local_entries(&self, path: &str) -> Vec<String> {
         let describe = |entry: Result<Entry, RootError>| match entry.unwrap() {
-            Entry { path, kind: EntryKind::File(_) } => path.to_string(),
+            Entry { path, kind: EntryKind::File(..) } => path.to_string(),
             Entry { path, kind } => format!("{path} {kind:?}"),
         };
         local_images(&self.at(path)).unwrap().map(describe).collect()

@@ -44,7 +44,7 @@ pub fn fingerprint(source: &Source) -> Result<Digest, RootError> {
     let mut files = Vec::new();
     for entry in inputs.take(count) {
         let Entry { path, kind } = entry?;
-        if let EntryKind::File(stamp) = kind {
+        if let EntryKind::File(stamp, _) = kind {
             files.push(FilePart::whole(path.clone(), stamp));
         }
         paths.push(path);

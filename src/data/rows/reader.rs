@@ -15,6 +15,7 @@ use std::ops::Range;
 
 use dlc_types::outcome::Outcome;
 use dlc_types::row::Row;
+use dlc_types::source::kept::KeptType;
 use parquet::errors::ParquetError;
 
 use self::conversion::convert;
@@ -139,7 +140,15 @@ impl TableReader {
         self.header.group_sizes().count()
     }
 
-    /// Iterates over the rows of some row `groups`, in batches of about 1 MB.
+    /// Returns the type of the column `name` of a Parquet file, if it has such a column and
+    /// `--keep` can copy it.
+    pub fn kept_type(&self, name: &str) -> Option<&KeptType> {
+        let position = self.columns().iter().position(|column| column == name)?;
+        self.header.types.get(position)?.as_ref()
+    }
+
+    /// Iterates over the rows of some row `groups`, in batches of about 1 MB. Each row also gets its
+    /// values of the columns `kept`.
     ///
     /// # Errors
     /// The file is damaged, is not Parquet, lacks a column, or has a result without a finite
@@ -147,12 +156,16 @@ impl TableReader {
     pub fn embeddings(
         &self,
         groups: Range<usize>,
+        kept: &[String],
     ) -> Result<impl Iterator<Item = Result<Vec<EmbeddingRow>, ReadError>> + use<>, ReadError> {
         let mut rows_before =
             self.header.group_sizes().take(groups.start).fold(0, u64::saturating_add);
-        let batches = self.header.batches(&self.file, &embeddings::COLUMNS, groups)?;
+        let mut names = Vec::from(embeddings::COLUMNS);
+        names.extend(kept.iter().map(String::as_str));
+        let batches = self.header.batches(&self.file, &names, groups)?;
+        let kept = kept.to_vec();
         Ok(batches.map(move |batch| {
-            let rows = embeddings::to_rows(&batch?, rows_before)?;
+            let rows = embeddings::to_rows(&batch?, &kept, rows_before)?;
             rows_before = rows_before.saturating_add(rows.len() as u64);
             Ok(rows)
         }))

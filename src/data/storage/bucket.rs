@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use dlc_types::Digest;
 use dlc_types::source::address::S3_SCHEME;
-use dlc_types::source::listing::{FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{ChangeTime, FilePart, FileStamp, RelativePath};
 
 pub(crate) use self::destination::BucketDestination;
 use crate::error::{FileError, RootError, SourceError};
@@ -114,7 +114,7 @@ impl Prefix {
         } else if path.ends_with('/') {
             EntryKind::Skipped(Skip::Unusable(FileError::NotRegular))
         } else if !path.split('/').any(is_dots) {
-            EntryKind::File(stamp(bytes, &etag))
+            EntryKind::File(stamp(bytes, &etag), ChangeTime::default())
         } else if has_data_extension(Path::new(path)) {
             // A key with a `.` or `..` component cannot be fetched. An extension such as `.json`
             // shows that the object is not an image, so it can be skipped.

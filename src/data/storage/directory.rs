@@ -56,9 +56,7 @@ impl Store for Root {
     }
 
     fn stamp(&self, file: &RelativePath) -> Result<FileStamp, SourceError> {
-        let _watch = self.watch(&file.0);
-        fresh::refresh_below(&self.handle, file.as_path());
-        Ok(self.open_regular(file, open::HANDLE)?.stamp)
+        self.examine(file).map(|(stamp, _)| stamp)
     }
 
     fn stamp_all(&self, files: &[RelativePath]) -> Stamps {

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_types::source::listing::{ByteRange, FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{ChangeTime, ByteRange, FilePart, FileStamp, RelativePath};
 
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
@@ -41,7 +41,8 @@ impl Store for MemoryFile {
         after: Option<&RelativePath>,
         _: Option<Glob>,
     ) -> Result<Entries, RootError> {
-        let kind = EntryKind::File(FileStamp { bytes: self.content.len() as u64, revision: 0 });
+        let stamp = FileStamp { bytes: self.content.len() as u64, revision: 0 };
+let kind = EntryKind::File(stamp, ChangeTime::default());
         let entry = after.is_none().then(|| Ok(Entry { path: self.name.clone(), kind }));
         Ok(Box::new(entry.into_iter()))
     }

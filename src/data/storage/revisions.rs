@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use dlc_types::source::address::{is_in_bucket, is_url};
-use dlc_types::source::listing::{FileStamp, ListedFile, ListedPage, Locator};
+use dlc_types::source::listing::{ChangeTime, FileStamp, ListedFile, ListedPage, Locator};
 
 use crate::error::SourceError;
 use crate::progress::without_stalling;
@@ -46,20 +46,20 @@ pub fn revise_entries(shares: &Shares, page: &mut ListedPage) {
         }
         for (path, entry) in entries {
             match stamps.found.get(&path) {
-                Some(stamp) => set_stamp(entry, Some(*stamp)),
+                Some(&(stamp, change_time)) => set_stamp(entry, Some(stamp), change_time),
                 None => revise_failed(shares, entry),
             }
         }
     }
 }
 
-fn set_stamp(entry: &mut ListedFile, stamp: Option<FileStamp>) {
-    entry.identity = entry.identity.map(|identity| identity.stamped(stamp));
+fn set_stamp(entry: &mut ListedFile, stamp: Option<FileStamp>, change_time: ChangeTime) {
+    entry.identity = entry.identity.map(|identity| identity.stamped(stamp).changed_at(change_time));
 }
 
 /// Records that the file of `entry` could not be examined.
 fn revise_failed(shares: &Shares, entry: &mut ListedFile) {
-    set_stamp(entry, None);
+    set_stamp(entry, None, ChangeTime::default());
     // `trusts_lists` identifies the temporary node that `dlc infer` starts without a cluster. There
     // is no other node that could read the file, so its error is final. `stamp_all` does not return
     // that error.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use dlc_types::parts::IdentityKind;
-use dlc_types::source::listing::{FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{ChangeTime, FilePart, FileStamp, RelativePath};
 use dlc_types::source::omissions::Skipped;
 
 use crate::error::{FileError, RootError, SourceError};
@@ -77,8 +77,13 @@ pub trait Store: Send + Sync {
     /// Returns the current sizes and revisions of many files. Files whose metadata cannot be read
     /// are left out.
     fn stamp_all(&self, files: &[RelativePath]) -> Stamps {
-        let found = files.iter().filter_map(|file| Some((file.clone(), self.stamp(file).ok()?)));
-        Stamps { found: found.collect(), outage: None }
+        let mut stamps = Stamps::default();
+        for file in files {
+            if let Ok(stamp) = self.stamp(file) {
+                stamps.found.insert(file.clone(), (stamp, ChangeTime::default()));
+            }
+        }
+        stamps
     }
 
     /// Reads the bytes that [`FilePart::span`] names.
@@ -126,8 +131,8 @@ pub trait Store: Send + Sync {
 /// The result of [`Store::stamp_all`].
 #[derive(Default)]
 pub struct Stamps {
-    /// The size and revision of each file that could be examined.
-    pub found: BTreeMap<RelativePath, FileStamp>,
+    /// The stamp and the change time of each file that could be examined.
+    pub found: BTreeMap<RelativePath, (FileStamp, ChangeTime)>,
     /// The store's error, if the store has stopped answering.
     pub outage: Option<RootError>,
 }
@@ -158,7 +163,7 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     /// A regular file.
-    File(FileStamp),
+    File(FileStamp, ChangeTime),
     /// The entry cannot be examined, but may be an input or contain inputs. It gets an error row.
     Failed(FileError),
     /// The entry is left out, and gets no row.

@@ -5,7 +5,7 @@ use dlc_types::job::OutputSpec;
 use dlc_types::model::{ModelKey, ModelRecord};
 use dlc_types::parts::DestinationFile;
 use dlc_types::row::Row;
-use dlc_types::source::listing::ByteRange;
+use dlc_types::source::listing::{ByteRange, ChangeTime};
 
 /// An error from the I/O layer (the daemon or the simulator), which is only ever displayed.
 pub type Cause = Box<dyn std::error::Error + Send + Sync>;
@@ -58,6 +58,8 @@ pub struct StoredFile {
     pub name: String,
     /// The size in bytes, or `None` if the entry is not a regular file.
     pub bytes: Option<u64>,
+    /// When the file has last changed.
+    pub change_time: ChangeTime,
 }
 
 /// The entries of a destination, in any order. A listing goes on after any error but

@@ -24,6 +24,8 @@
 //!   crate knows no other manifest.
 //! - *Unread row*: The error row of an input or a path that a run could not read. It never replaces
 //!   a result.
+//! - *Update*: An unread row that only brings an earlier result its current stamp, name, true label
+//!   and kept values.
 //! - *Stale*: A result is stale if it stays because the run could not read its input, or may not
 //!   replace it.
 //! - *Verdict*: The answer of a lookup for one input: whether it must be computed again.
@@ -39,19 +41,20 @@
 //!    of its `earlier` row, and the job's log keeps these claims.
 //! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). The
 //!    writer only adds parts, so a failure leaves too many rows, never too few.
-//! 4. `closing` finds the rows that newer rows replace (`replacement`). If the job has completed, it
-//!    decides about the unclaimed rows (`survey`). It then removes the surplus (`removal`), and
-//!    joins small parts (`merging`).
+//! 4. `closing` gives earlier results their new stamps and labels (`updating`), and finds the rows
+//!    that newer rows replace (`replacement`). If the job has completed, it decides about the
+//!    unclaimed rows (`survey`). It then removes the surplus (`removal`), and joins small parts
+//!    (`merging`).
 //!
 //! # What we omit on purpose
 //!
 //! - **Repair.** A damaged part stops the run, until the user restores or deletes it.
-//! - **Checksums of pages.** A run checks only the size, the index and the footer of a part. A
-//!   changed data page is noticed when dlc decodes the part, and other readers do not notice it.
+//! - **Checksums of pages.** A run reads a whole part only if its ctime is later than the
+//!   manifest's. Other damage to a data page is noticed when dlc decodes the part, and other readers
+//!   do not notice it.
 //! - **Backups, and a limit on shrinking.** What `--prune` removes is gone. It cannot tell a missing
 //!   mount from a deletion if the mount point is not empty.
-//! - **Copying a result into a new row.** A changed true label or kept value costs an inference, and
-//!   the row of a URL keeps its first signature.
+//! - **Following a rename.** A file under a new path costs an inference, even if its digest is known.
 //! - **Writing a part under its final name.** The fence needs a rename, which is a copy in a
 //!   bucket. A bucket with versioning thus stores each part twice, until a lifecycle rule deletes
 //!   the old versions.

@@ -7,3 +7,4 @@ pub(crate) mod replacement;
 pub(crate) mod revisions;
 pub(crate) mod survey;
 pub(crate) mod unread_paths;
+pub(crate) mod updating;

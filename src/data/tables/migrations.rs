@@ -60,6 +60,7 @@ impl From<PartIndexV1> for PartIndex {
             is_error,
             refused_by: None,
             is_unread: false,
+            is_update: false,
         };
         let spans = rows.into_iter().map(span).collect();
         let incomplete = PartIndex { is_incomplete: true, ..PartIndex::default() };

@@ -34,6 +34,11 @@ impl Part {
         Part { file, index, serials, unread_serials }
     }
 
+    /// Returns the serials of the [updates](dlc_types::row::Row::is_update).
+    pub(crate) fn update_serials(&self) -> RangeSet<u64> {
+        range_set(self.index.spans.iter().filter(|span| span.is_update).map(Span::serials))
+    }
+
     /// Returns whether some row belongs to an input, rather than to an invalid record or to an
     /// unread or missing path.
     pub(crate) fn has_inputs(&self) -> bool {

@@ -13,6 +13,7 @@ use dlc_model::postprocess::extras;
 use dlc_os::compute_threads;
 use dlc_rows::Value;
 use dlc_types::input_result::InputFailure;
+use dlc_types::parts::ShortDigest;
 use parking_lot::Mutex;
 
 use crate::extra_values::ExtraValues;
@@ -55,6 +56,8 @@ pub struct Prepared {
     pub(crate) regions: Option<Box<RegionInput>>,
     /// The time that one thread took to decode the image.
     pub(crate) decoding: Duration,
+    /// The digest of the image's file, if its reader has added it.
+    pub digest: Option<ShortDigest>,
 }
 
 impl Prepared {
@@ -261,7 +264,8 @@ fn prepare(file: Vec<u8>, spec: &DecodeSpec) -> Result<Prepared, DecodeError> {
     }
     let view = if spec.is_tiled { None } else { Some(views.remove(0)) };
     let regions = if spec.has_regions { Some(Box::new(RegionInput::new(file))) } else { None };
-    Ok(Prepared { view, extra_views: views, extra_values, regions, decoding: started.elapsed() })
+    let decoding = started.elapsed();
+    Ok(Prepared { view, extra_views: views, extra_values, regions, decoding, digest: None })
 }
 
 /// Runs `work` with a limit of `time_max` of CPU time. `reply` gets the value, or the outcome for

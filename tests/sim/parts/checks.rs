@@ -194,9 +194,13 @@ fn is_current(night: Night, input: &Input, row: &Row) -> bool {
     if night.is_appending() && night.shape() == Shape::List && !was_examined {
         return input.is_examined;
     }
-    let is_comparable = night.shape() != Shape::List || was_examined && input.is_examined;
-    let has_label = night.is_appending() || row.truth == input.truth;
-    is_comparable && has_label && row.outcome == input.prediction()
+    let is_touched = row.identity.is_some_and(|old| {
+        let has_other_time = old.change_time != old.changed_at(input.change_time).change_time;
+        old.digest.is_some() && !night.is_appending() && (has_other_time || !was_examined)
+    });
+    let is_comparable = if is_touched { input.is_readable() } else { was_examined };
+    let is_comparable = night.shape() == Shape::Shards || is_comparable && input.is_examined;
+    is_comparable && row.outcome == input.prediction()
 }
 
 /// Checks the counts in the `manifest` of `night` against `before`, the rows that the previous run
@@ -264,7 +268,8 @@ fn is_known_undecodable(night: Night, before: &[Row], name: &str) -> bool {
     let version = |identity: Identity| {
         // With `--append`, another true label does not make a file count as changed.
         let ignores_label = night.is_appending() && night.shape() == Shape::Files;
-        if ignores_label { identity.content } else { identity.revision }
+        let change_time = if night.is_appending() { 0 } else { identity.change_time };
+        (if ignores_label { identity.content } else { identity.revision }, change_time)
     };
     let listed = night.list_all().into_iter().find(|file| file.key == name);
     let listed = listed.and_then(|file| file.identity).map(version);

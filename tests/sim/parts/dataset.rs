@@ -9,10 +9,10 @@ use std::ops::Range;
 use dlc_messages::scheduler::listing::ListRequest;
 use dlc_types::Digest;
 use dlc_types::outcome::Outcome;
-use dlc_types::parts::{Identity, IdentityKind, NamedIdentity};
+use dlc_types::parts::{Identity, IdentityKind, NamedIdentity, ShortDigest};
 use dlc_types::row::Row;
 use dlc_types::source::listing::{
-    Cursor, CursorId, FilePart, FileStamp, Findings, ListedFile, ListedPage, Locator, RelativePath,
+    ChangeTime, Cursor, CursorId, FilePart, FileStamp, Findings, ListedFile, ListedPage, Locator, RelativePath,
     Survey,
 };
 use dlc_types::source::selection::Selection;
@@ -67,6 +67,8 @@ pub struct Input {
     pub name: String,
     pub truth: Option<String>,
     pub revision: i64,
+    /// It may change although the `revision` does not.
+    pub change_time: ChangeTime,
     /// Whether the listing learns the input's `revision`.
     pub is_examined: bool,
     pub health: Health,
@@ -130,6 +132,13 @@ pub fn outcome_of(locator: &Locator) -> Option<Outcome> {
         health if health == Health::Undecodable as u64 => Outcome::Undecodable(BAD_IMAGE.into()),
         _ => Outcome::Unread(OUTAGE.into()),
     })
+}
+
+/// Returns the digest of an input of the nightly dataset, unless it cannot be read.
+pub fn digest_of(locator: &Locator) -> Option<ShortDigest> {
+    let Locator::Bytes(FilePart { path, stamp, .. }) = locator else { return None };
+    let is_read = !matches!(outcome_of(locator)?, Outcome::Unread(_));
+    is_read.then(|| ShortDigest::of(format!("{path} {}", stamp.revision).as_bytes()))
 }
 
 impl Night {
@@ -273,6 +282,7 @@ impl Night {
             name: format!("{}/{file}", group_name(file / GROUP_SLOTS)),
             truth: (!is_member && self.happens("label", file, 6)).then(|| "label".into()),
             revision,
+            change_time: ChangeTime(self.draw("touched", self.number / 2, file, 2) as i64),
             is_examined: self.shape() != Shape::List || !is_unknown,
             health,
         })
@@ -301,7 +311,7 @@ impl Night {
                 ..ListedFile::new(group_name(group), Err(OUTAGE.into()))
             });
         }
-        let Input { name, truth, revision, is_examined, health } = self.input(slot)?;
+        let Input { name, truth, revision, change_time, is_examined, health } = self.input(slot)?;
         let stamp = FileStamp { bytes: health as u64, revision };
         let locator = match health {
             Health::Missing => Err(OUTAGE.into()),
@@ -309,10 +319,10 @@ impl Night {
         };
         let file = ListedFile { truth, ..ListedFile::new(name.clone(), locator) };
         let identity = match self.shape() {
-            Shape::Files => Identity::of_file(name.as_bytes(), &revision, file.truth.as_deref()),
+            Shape::Files => Identity::of_file(name.as_bytes(), &revision, file.truth.as_deref()).changed_at(change_time),
             Shape::List => {
                 let stamp = is_examined.then_some(FileStamp { bytes: 0, revision });
-                file.entry_identity(&name).stamped(stamp)
+                file.entry_identity(&name).stamped(stamp).changed_at(change_time)
             }
             Shape::Shards => {
                 let is_end =
@@ -332,6 +342,10 @@ impl Night {
 
     /// Lists a page. A cursor is the number of slots before it.
     pub fn list(self, request: &ListRequest) -> ListedPage {
+        if !request.to_hash.is_empty() {
+            let digests = request.to_hash.iter().map(|(locator, _)| digest_of(locator)).collect();
+            return ListedPage { digests, ..ListedPage::default() };
+        }
         let first = request.cursor.position.first().copied().unwrap_or(0);
         let mut page = match (self.shape(), request.id) {
             (Shape::Shards, CursorId::ROOT) => self.list_shards(),

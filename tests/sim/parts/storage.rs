@@ -266,6 +266,7 @@ impl Storage for MemoryStorage {
         let describe = |(file, content): (&DestinationFile, &Vec<u8>)| StoredFile {
             name: file.to_string(),
             bytes: Some(content.len() as u64),
+            change_time: Default::default(),
         };
         let mut files = Vec::from_iter(self.files.read().iter().map(describe));
         let journal = self.journal.clone();

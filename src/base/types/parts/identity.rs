@@ -1,8 +1,11 @@
 //! How a later run recognizes the input of a row.
 
-use crate::encoding::stored::since;
+use std::num::NonZero;
+
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::stored::since;
+use crate::source::listing::ChangeTime;
 use crate::{Digest, encode};
 
 /// Identifies the input of a row, and the version of that input, across the runs of a table.
@@ -37,6 +40,24 @@ pub struct Identity {
     /// [`Identity::root_index`] for all other kinds. It tells apart rows with the same key.
     #[serde(deserialize_with = "since::<2, _, _>")]
     pub variant: u64,
+    /// A hash of the file's [`ChangeTime`], or 0 if it has none.
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub change_time: u32,
+    /// The digest of an image file or an object, if it has been read.
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub digest: Option<ShortDigest>,
+}
+
+/// The first 64 bits of a file's [`Digest`]. They are only ever compared with the digest that the
+/// same path has had before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShortDigest(NonZero<u64>);
+
+impl ShortDigest {
+    /// Hashes the `content` of a file.
+    pub fn of(content: &[u8]) -> ShortDigest {
+        ShortDigest(NonZero::new(words(Digest::of(content))[0]).unwrap_or(NonZero::<u64>::MIN))
+    }
 }
 
 /// What an [`Identity`] stands for.
@@ -106,6 +127,8 @@ impl Identity {
             revision: Identity::UNKNOWN,
             content: Identity::UNKNOWN,
             variant: 0,
+            change_time: 0,
+            digest: None,
         }
     }
 
@@ -138,6 +161,20 @@ impl Identity {
             return Identity { revision: Identity::UNKNOWN, content: Identity::UNKNOWN, ..self };
         };
         Identity { revision: hash(&(self.revision, &stamp)), content: hash(&stamp), ..self }
+    }
+
+    /// Adds the time at which the input's file has last changed.
+    pub fn changed_at(self, ChangeTime(nanoseconds): ChangeTime) -> Identity {
+        Identity { change_time: (nanoseconds ^ nanoseconds >> u32::BITS) as u32, ..self }
+    }
+
+    /// Returns whether the input is a whole file or object, whose row records a digest.
+    pub fn is_file(&self) -> bool {
+        match self.kind {
+            IdentityKind::File => true,
+            IdentityKind::Entry => self.content != Identity::content_of_url(),
+            _ => false,
+        }
     }
 
     /// Returns the `content` of a list's entry. Returns `None` if that is unknown, and for any

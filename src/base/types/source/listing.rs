@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::stored::{Stored, StoredFormat, converted, since};
 use crate::failpoints::Failpoint;
 use crate::outcome::{Outcome, RowBytes};
-use crate::parts::{Identity, IdentityKind, NamedIdentity, hash, without_signature};
+use crate::parts::{Identity, IdentityKind, NamedIdentity, ShortDigest, hash, without_signature};
 use crate::source::address::{is_below, is_url};
 use crate::source::kept::KeptColumn;
 use crate::source::omissions::Skipped;
@@ -81,6 +81,13 @@ pub struct FileStamp {
     /// The modification time of a file in milliseconds since 1970, or a hash of an object's ETag.
     pub revision: i64,
 }
+
+/// A file's ctime in nanoseconds since 1970, or 0 in a store without one.
+///
+/// Unlike a [`FileStamp`], no program can preserve it, so it also reveals a rename or a replacement.
+/// For the same reason, it differs between the copies of a file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChangeTime(pub i64);
 
 /// A range of bytes in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -367,6 +374,8 @@ pub struct ListedPage {
     /// The error, if a store that some list entries refer to is down. Affected entries that have an
     /// earlier result then fail at once, so that no task waits for the store's timeouts.
     pub outage: Option<String>,
+    /// If the request was for digests, one for each of its files. `None` for an unreadable file.
+    pub digests: Vec<Option<ShortDigest>>,
 }
 
 /// What one page has found, apart from inputs.

@@ -16,6 +16,7 @@ use serde_json::json;
 use self::groups::Groups;
 use self::vectors::Vectors;
 use super::EmbeddingTable;
+use super::ModelHint;
 use crate::error::Failure;
 use crate::jobs::infer::finish_file;
 use crate::output::report::ReportFile;
@@ -40,6 +41,9 @@ pub struct DuplicatesArguments {
     /// Find the images that are also in this table, such as a test set
     #[arg(long, value_name = "TABLE")]
     against: Option<String>,
+    /// The table's model, if the table has lost its record
+    #[arg(long)]
+    model: Option<String>,
     /// Also write a page that shows the groups, and then the outliers
     #[arg(long, value_name = "PAGE.html")]
     report: Option<String>,
@@ -103,7 +107,8 @@ impl DuplicatesArguments {
     }
 
     fn open(&self, name: &str) -> Result<EmbeddingTable, CommandError> {
-        let table = EmbeddingTable::open_finished(name, true)?;
+        let table =
+            EmbeddingTable::open_finished(name, ModelHint::of(&self.model, ModelHint::Implied))?;
         // A moved image would be a duplicate of its own earlier row, and might be deleted for that.
         table.check_current()?;
         if table.job.has_several_datasets {

@@ -57,7 +57,7 @@ impl EmbeddingTable {
         let mut examples = Vec::new();
         let mut skipped = Skipped::default();
         let visit = |rows: Vec<EmbeddingRow>| {
-            for EmbeddingRow { file, truth, identity, embedding } in rows {
+            for EmbeddingRow { file, truth, identity, embedding, .. } in rows {
                 if let Err(cause) = &embedding {
                     check_error_row(&file, cause)?;
                 }

@@ -29,6 +29,9 @@ impl Thumbnails for ReportImages {
         match self {
             ReportImages::Nowhere => None,
             ReportImages::Named(images) => images.thumbnail(image, side),
+            ReportImages::Recorded(images, _) if image.is_of_table() => {
+                images.thumbnail(image, side)
+            }
             ReportImages::Recorded(images, versions) => {
                 let identity = *versions.get(&image.file)?;
                 images.thumbnail(&RowImage::of_table(&image.file, identity), side)
@@ -55,13 +58,17 @@ impl EmbeddingTable {
         if let Some(dataset) = dataset {
             return DatasetImages::open(dataset, column).map(ReportImages::Named);
         }
-        if let Some(dataset) = self.recorded_dataset()
-            && let Ok(images) = DatasetImages::open(dataset, self.job.column.as_deref())
-        {
-            notice(&format!("the report shows the images of {dataset} that have not changed"));
-            return Ok(ReportImages::Recorded(images, versions));
-        }
-        notice("the report has no images: add --dataset to show them");
-        Ok(ReportImages::Nowhere)
+        Ok(self.open_recorded_images(versions).unwrap_or_else(|| {
+            notice("the report has no images: add --dataset to show them");
+            ReportImages::Nowhere
+        }))
+    }
+
+    /// Opens the dataset that the table records, if that is readable and has all its names.
+    pub(super) fn open_recorded_images(&self, versions: Versions) -> Option<ReportImages> {
+        let dataset = self.job.lasting_dataset().filter(|_| !self.job.has_several_datasets)?;
+        let images = DatasetImages::open(dataset, self.job.column.as_deref()).ok()?;
+        notice(&format!("the report shows the images of {dataset} that have not changed"));
+        Some(ReportImages::Recorded(images, versions))
     }
 }

@@ -22,6 +22,7 @@ use dlc_types::source::address::redact_url;
 use dlc_types::text::positive;
 use serde_json::{Value, json};
 
+use super::ModelHint;
 use super::{EmbeddingTable, TableError};
 use crate::error::Failure;
 use crate::local::{embed_text, predictor};
@@ -51,7 +52,7 @@ pub struct SearchArguments {
     /// The dataset's column of images or addresses, as for `infer`
     #[arg(long, value_name = "NAME", requires = "dataset")]
     column: Option<String>,
-    /// The table's model, if it has moved
+    /// The table's model, if it has moved or the table has lost its record
     #[arg(long)]
     model: Option<String>,
 }
@@ -72,7 +73,7 @@ impl SearchArguments {
         self.search(|table| {
             let Some(text) = &self.text else { return self.embed_image(client, table) };
             // The table's own name for its model also pins the commit.
-            let model = model.filter(|model| *model != table.model.recorded().name());
+            let model = model.filter(|model| !table.model.is_recorded_as(model));
             if model.is_some() {
                 table.find_model(client, model)?;
             }
@@ -101,7 +102,7 @@ impl SearchArguments {
         embed_query: impl FnOnce(&EmbeddingTable) -> Result<Vec<f32>, CommandError>,
     ) -> Result<CommandOutput, CommandError> {
         let report = self.report.as_deref().map(ReportFile::open).transpose()?;
-        let table = EmbeddingTable::open(&self.table, self.model.is_some())?;
+        let table = EmbeddingTable::open(&self.table, ModelHint::of(&self.model, ModelHint::None))?;
         table.check_current()?;
         table.warn_if_unfinished();
         self.report.iter().try_for_each(|path| table.check_output(path))?;

@@ -16,8 +16,7 @@ use dlc_types::NameError;
 use dlc_types::model::OutputKind;
 use serde_json::{Value, json};
 
-use self::table::TableRows;
-pub(crate) use self::table::{DatasetImages, LabelledDataset, find_output};
+pub(crate) use self::table::{DatasetImages, LabelledDataset, TableRows, TrueLabels, find_output};
 use crate::jobs::infer::UsageError;
 use crate::output::report::{ReportFile, StoredJob};
 use crate::{Caller, CommandError, CommandOutput, command_output};
@@ -30,7 +29,8 @@ pub struct EvaluateArguments {
     origin: Origin,
     /// For a table: the dataset that `infer` has read, with the true labels and the images
     ///
-    /// Without it, a directory is compared with the true labels that its last run has found.
+    /// Without it, a directory is compared with the labels that its own dataset has now, or else
+    /// with those that its last run has found.
     #[arg(long)]
     dataset: Option<String>,
     /// The dataset's column of images or addresses, as for `infer`
@@ -95,8 +95,11 @@ impl EvaluateArguments {
         caller: &mut Caller,
     ) -> Result<CommandOutput, CommandError> {
         let report = self.report.as_deref().map(ReportFile::open).transpose()?;
-        let (mut rows, summary) =
-            TableRows::open(name, self.dataset.as_deref(), self.column.as_deref())?;
+        let labels = match &self.dataset {
+            Some(dataset) => TrueLabels::Named { dataset, column: self.column.as_deref() },
+            None => TrueLabels::Current,
+        };
+        let (mut rows, summary) = TableRows::open(name, labels)?;
         if report.is_some() && self.dataset.is_none() {
             notice("the report will have no images: add --dataset to show them");
         }

@@ -91,6 +91,9 @@ pub struct InferArguments {
     /// LIST may also be a file NAME.txt with one label per line, which may contain commas.
     #[arg(long, value_name = "LIST", help_heading = ROWS)]
     pub(crate) labels: Option<String>,
+    /// The model that has computed DATASET, a table of embeddings that has lost its record
+    #[arg(long = "model", value_name = "MODEL", help_heading = INPUTS, hide_short_help = true)]
+    pub(crate) table_model: Option<String>,
     #[command(flatten)]
     pub(crate) prompt: PromptArguments,
     /// auto, cpu, cuda, cuda:N or webgpu [default: auto]
@@ -136,7 +139,7 @@ impl InferArguments {
     }
 
     /// Returns the request of a job that writes to the destination `out`, or else to SDFS.
-    fn request_for(&self, out: Option<String>) -> JobRequest {
+    pub(crate) fn request_for(&self, out: Option<String>) -> JobRequest {
         let mut request = self.request.clone();
         request.out = out;
         request
@@ -222,6 +225,9 @@ pub(crate) fn infer(
     }
     if classify::is_requested(client, arguments)? {
         return classify::run(client, arguments, caller);
+    }
+    if arguments.table_model.is_some() {
+        return Err(UsageError::ModelOfImages.into());
     }
     arguments.prompt.check_node(caller.node).map_err(UsageError::from)?;
     let prompt = arguments.prompt()?;
@@ -578,6 +584,12 @@ pub enum UsageError {
          `--node private` to run the job on this machine alone"
     )]
     ShareOfCluster,
+    /// `--model` was given, but `infer` labels no table of embeddings.
+    #[error(
+        "--model names the model of a table of embeddings, which --labels or a model from `train` \
+         then labels. To run a model on images, type `infer MODEL DATASET`"
+    )]
+    ModelOfImages,
     /// `evaluate` was given a job and a dataset.
     #[error("a job keeps the true labels that it began with: omit --dataset, or name a table")]
     DatasetOfJob,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use dlc_client::jobs::stages;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_messages::client::{JobInfo, JobStats, JobStatus, JobSummary};
+use dlc_messages::scheduler::writer::PartsProgress;
 use dlc_messages::scheduler::{JobCommand, JobControl};
 use dlc_messages::timeouts::KILL_GRACE;
 use dlc_os::signals::Interruptible;
@@ -198,23 +199,29 @@ pub(crate) fn describe(ended: &JobSummary) -> Value {
     });
     stages::add_to_json(&mut json, ended);
     if let Some((parts, progress)) = &info.parts {
-        json["out"] = json!(parts.root);
-        json["writer"] = json!(progress.writer);
-        json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));
-        json["bytes"] = json!(progress.table.as_ref().map(|table| table.bytes));
-        let run = progress.run();
-        json["computed"] = json!(run.map_or(stats.count, |run| run.computed));
-        json["unchanged"] = json!(progress.unchanged);
-        json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
-        json["removed"] = json!(run.map_or(0, |run| run.removed));
-        json["vanished"] = json!(run.map(|run| run.vanished));
-        json["append"] = json!(run.is_some_and(|run| run.is_appending));
-        json["prune_refusal"] = json!(run.and_then(|run| run.prune_refusal.as_ref()));
-        json["changed"] = json!(run.map_or(&[][..], |run| &run.changed));
-        json["missing_parts"] = json!(run.map_or(&[][..], |run| &run.missing_parts.names));
-        json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
+        describe_table(&mut json, &parts.root, progress, stats.count);
     }
     json
+}
+
+/// Adds to `json` what a job with `count` rows has done to its table in `root`.
+pub(crate) fn describe_table(json: &mut Value, root: &str, progress: &PartsProgress, count: u64) {
+    json["out"] = json!(root);
+    json["writer"] = json!(progress.writer);
+    json["rows"] = json!(progress.table.as_ref().map(|table| table.rows));
+    json["bytes"] = json!(progress.table.as_ref().map(|table| table.bytes));
+    let run = progress.run();
+    json["computed"] = json!(run.map_or(count, |run| run.computed));
+    json["unchanged"] = json!(progress.kept_rows());
+    json["updated"] = json!(run.map_or(0, |run| run.updated));
+    json["stale"] = json!(run.map_or(0, |run| run.stale.total()));
+    json["removed"] = json!(run.map_or(0, |run| run.removed));
+    json["vanished"] = json!(run.map(|run| run.vanished));
+    json["append"] = json!(run.is_some_and(|run| run.is_appending));
+    json["prune_refusal"] = json!(run.and_then(|run| run.prune_refusal.as_ref()));
+    json["changed"] = json!(run.map_or(&[][..], |run| &run.changed));
+    json["missing_parts"] = json!(run.map_or(&[][..], |run| &run.missing_parts.names));
+    json["omissions"]["stale"] = json!(run.map(|run| run.stale.groups()).unwrap_or_default());
 }
 
 /// Cancels a job, and waits until the rows so far are written. Errors are ignored, because the next
@@ -284,7 +291,7 @@ fn conclude(ended: &JobSummary) -> Result<String, CommandError> {
 
 fn check_rows(ended: &JobSummary) -> Result<(), CommandError> {
     if let Some((parts, _)) = &ended.info.parts {
-        check_table(ended, &parts.root)?;
+        check_table(ended.info.run(), &parts.root)?;
     }
     match ended.stats {
         JobStats { errors: 0, .. } => Ok(()),
@@ -369,8 +376,8 @@ fn describe_omissions(JobSummary { info, omissions, usage, .. }: &JobSummary) ->
 }
 
 /// Fails if a completed job could not bring its table `out` up to date.
-pub(crate) fn check_table(ended: &JobSummary, out: &str) -> Result<(), CommandError> {
-    let Some(run) = ended.info.run() else { return Ok(()) };
+pub(crate) fn check_table(run: Option<&RunSummary>, out: &str) -> Result<(), CommandError> {
+    let Some(run) = run else { return Ok(()) };
     let out = out.to_string();
     if let Some(reason) = run.prune_refusal.clone() {
         return Err(JobError::PruneRefused { out, reason }.into());

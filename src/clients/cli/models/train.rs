@@ -33,9 +33,9 @@ use serde_json::{Value, json};
 
 use super::training_data;
 use crate::embeddings::examples::check_error_row;
-use crate::embeddings::{EmbeddingTable, Versions};
+use crate::embeddings::{EmbeddingTable, ModelHint, Versions};
 use crate::error::Failure;
-use crate::jobs::evaluate::{LabelledDataset, class_json, mistake_json, text};
+use crate::jobs::evaluate::{class_json, mistake_json, text};
 use crate::jobs::infer::UsageError;
 use crate::jobs::infer::dataset::{self, Dataset, LocalDatasetError};
 use crate::jobs::wait;
@@ -108,13 +108,14 @@ fn train_on_table(
     caller: &mut Caller,
 ) -> Result<CommandOutput, CommandError> {
     let started = Instant::now();
-    let table = EmbeddingTable::open_finished(table_name, options.model.is_some())?;
+    let table =
+        EmbeddingTable::open_finished(table_name, ModelHint::of(&options.model, ModelHint::None))?;
     // The rows of vanished inputs match no image of a dataset, and so are no examples.
     if options.labelled_dataset.is_none() {
         table.check_current()?;
     }
     options.report.iter().try_for_each(|path| table.check_output(path))?;
-    let list = |dataset| LabelledDataset::list(dataset, options.column.as_deref());
+    let list = |dataset| table.list_labels(dataset, options.column.as_deref());
     let dataset = options.labelled_dataset.as_deref().map(list).transpose()?;
     let mut expected = BTreeSet::new();
     let mut versions = Versions::default();

@@ -70,7 +70,8 @@ impl PrecisionNotices {
 
 /// Returns whether `job` is a long job on a new table, whose model leaves units for 16 bits idle.
 fn would_gain_from_half(JobSummary { info, stats, stages, choices, .. }: &JobSummary) -> bool {
-    let has_earlier_rows = info.parts.as_ref().is_some_and(|(_, progress)| progress.unchanged > 0);
+    let has_earlier_rows =
+        info.parts.as_ref().is_some_and(|(_, progress)| progress.kept_rows() > 0);
     let is_limited_by_model = stages.total.bottleneck() == Some(Stage::Inference)
         && stages.total.get(Stage::Inference).as_secs_f64() >= MEASURED_SECONDS_MIN;
     !has_earlier_rows

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use dlc_messages::client::JobSummary;
+use dlc_messages::scheduler::writer::PartsProgress;
 use dlc_os::terminal::counted;
 use dlc_os::units::{format_bytes, format_number, format_seconds};
 use dlc_os::{parent, progress};
@@ -110,12 +111,22 @@ pub(crate) fn of_parts(
     times: Times,
 ) -> String {
     let progress = info.parts.as_ref().map(|(_, progress)| progress.clone()).unwrap_or_default();
+    let computed = progress.run().map_or(stats.count, |run| run.computed);
+    describe_table(out, &progress, computed, &(times.describe(computed) + &describe_tokens(ended)))
+}
+
+/// Summarizes the table in the directory `out`, which the command has written itself.
+pub(crate) fn of_own_parts(progress: &PartsProgress, out: &str, times: Times) -> String {
+    let computed = progress.run().map_or(0, |run| run.computed);
+    describe_table(out, progress, computed, &times.describe(computed))
+}
+
+fn describe_table(out: &str, progress: &PartsProgress, computed: u64, pace: &str) -> String {
     let run = progress.run();
-    let computed = run.map_or(stats.count, |run| run.computed);
     let is_appending = run.is_some_and(|run| run.is_appending);
     let mut counts = vec![format!("{} computed", HumanCount(computed))];
     for (count, state) in [
-        (Some(progress.unchanged), "unchanged"),
+        (Some(progress.kept_rows()), "unchanged"),
         (run.map(|run| run.stale.total()), "stale"),
         (run.map(|run| run.vanished), if is_appending { "kept by --append" } else { "vanished" }),
     ] {
@@ -125,10 +136,13 @@ pub(crate) fn of_parts(
     }
     let rows = counted(progress.table.as_ref().map_or(0, |table| table.rows), "row");
     let comma = if counts.len() > 1 { "," } else { "" };
-    let pace = times.describe(computed) + &describe_tokens(ended);
     let mut text = format!("{out} has {rows}: {}{comma} {pace}", counts.join(", "));
     if let Some(table) = &progress.table {
         text += &format!(", {}", format_bytes(table.bytes));
+    }
+    if let Some(updated @ 1..) = run.map(|run| run.updated) {
+        let rows = counted(updated, "row");
+        text += &format!("\nThe labels, kept values or file times of {rows} are updated");
     }
     if let Some(line) = run.and_then(describe_pruning) {
         text += &format!("\n{line}");

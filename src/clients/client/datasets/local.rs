@@ -70,7 +70,7 @@ impl LocalDataset {
             }
             let Entry { path, kind } = entry?;
             match kind {
-                EntryKind::File(_) => candidates.push(Candidate { path, error: None }),
+                EntryKind::File(..) => candidates.push(Candidate { path, error: None }),
                 EntryKind::Failed(error) => candidates.push(Candidate { path, error: Some(error) }),
                 EntryKind::Skipped(_) if is_labels_file(&path) => {}
                 EntryKind::Skipped(skip) => skipped.add(directory.join(path.as_path()), &skip),

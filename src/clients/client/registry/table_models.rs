@@ -17,7 +17,8 @@ use crate::{Client, ClientError};
 /// What a table records about the origin of its embeddings.
 pub struct TableModel {
     recorded: RecordedModel,
-    identity: String,
+    /// `None` if the table records no model, and the user vouches for `recorded`.
+    identity: Option<String>,
     /// The table's value of `--output`.
     output: Vec<String>,
 }
@@ -25,7 +26,13 @@ pub struct TableModel {
 impl TableModel {
     /// Combines the result of [`dlc_datasets::model_of_table`] with the table's `--output`.
     pub fn new(recorded: RecordedModel, identity: String, output: Vec<String>) -> TableModel {
-        TableModel { recorded, identity, output }
+        TableModel { recorded, identity: Some(identity), output }
+    }
+
+    /// Takes the user's word that the model `name` has computed a table that records none.
+    pub fn named(name: &str) -> TableModel {
+        let recorded = RecordedModel::Other { name: name.into(), digest: String::new() };
+        TableModel { recorded, identity: None, output: Vec::new() }
     }
 
     /// Returns the model as the table names it.
@@ -33,9 +40,18 @@ impl TableModel {
         &self.recorded
     }
 
+    /// Returns whether the table itself records its model under this `name`.
+    pub fn is_recorded_as(&self, name: &str) -> bool {
+        self.identity.is_some() && self.recorded.name() == name
+    }
+
     /// Returns whether the embeddings of both tables can be compared.
     pub fn is_same(&self, other: &TableModel) -> bool {
-        self.identity == other.identity && self.output == other.output
+        let is_same_model = match (&self.identity, &other.identity) {
+            (Some(own), Some(other)) => own == other,
+            _ => self.recorded.name() == other.recorded.name(),
+        };
+        is_same_model && self.output == other.output
     }
 
     /// Returns the options with which the model computes the table's embeddings.
@@ -70,6 +86,9 @@ impl TableModel {
         client: &mut Client,
         name: &str,
     ) -> Result<Option<PublishedModel>, ClientError> {
+        if self.identity.is_none() {
+            return self.resolve(client, name, &self.request()).map(Some);
+        }
         // The options of a job decide how an ambiguous ONNX file is imported, and so its identity.
         let with_embeddings = OutputRequest { embeddings: true, ..OutputRequest::default() };
         for request in [with_embeddings, self.request(), OutputRequest::default()] {
@@ -82,7 +101,7 @@ impl TableModel {
     }
 
     fn is_from(&self, model: &PublishedModel, manifest: &Manifest) -> bool {
-        identity::digest_of_first(manifest, model.weights.blob.digest) == self.identity
+        Some(identity::digest_of_first(manifest, model.weights.blob.digest)) == self.identity
     }
 
     /// Returns whether the table has the embeddings that a linear head on `model` takes.
@@ -90,6 +109,13 @@ impl TableModel {
     /// # Errors
     /// A manifest cannot be read, or the backbone of a linear probe cannot be resolved.
     pub fn fits(&self, client: &mut Client, model: &PublishedModel) -> Result<bool, ClientError> {
+        if self.identity.is_none() {
+            let named = self.resolve(client, self.recorded.name(), &self.request())?;
+            let manifest = read_manifest(client, &named)?;
+            let identity = identity::digest_of_first(&manifest, named.weights.blob.digest);
+            return TableModel::new(self.recorded.clone(), identity, Vec::new())
+                .fits(client, model);
+        }
         let manifest = read_manifest(client, model)?;
         let own_output = manifest.embedding_output().map(|output| &output.name);
         if self.output.first().is_some_and(|selected| Some(selected) != own_output) {

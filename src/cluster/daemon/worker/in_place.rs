@@ -29,6 +29,7 @@ use dlc_predictor::decoder::{DecodeSpec, Decoded};
 use dlc_storage::{Body, IoThreads, RootError, Shares, SourceError};
 use dlc_types::input_result::InputFailure;
 use dlc_types::is_shorter;
+use dlc_types::parts::ShortDigest;
 use dlc_types::source::listing::Locator;
 
 use self::running::{OverdueChunk, RunningChunks};
@@ -70,6 +71,8 @@ pub(crate) struct ReadRequest {
     pub(crate) image: Option<EncodedImage>,
     /// See [`TaskInput::version`](dlc_messages::scheduler::task::TaskInput::version).
     pub(crate) version: Option<u64>,
+    /// Whether the decoded image must have the digest of its file.
+    pub(crate) needs_digest: bool,
     pub(crate) spec: Arc<DecodeSpec>,
 }
 
@@ -132,6 +135,7 @@ struct QueuedRead {
     key: InputKey,
     file: LocatedFile,
     spec: Arc<DecodeSpec>,
+    needs_digest: bool,
     /// Whether this read is retried alone, because it stalled when it was grouped with other files.
     is_alone: bool,
 }
@@ -259,9 +263,9 @@ impl InPlaceReader {
     /// for the next poll and returns `None`.
     fn locate(&mut self, request: ReadRequest) -> Option<QueuedRead> {
         let located = locate_file(&self.sources, &request);
-        let ReadRequest { key, spec, .. } = request;
+        let ReadRequest { key, spec, needs_digest, .. } = request;
         match located {
-            Ok(file) => Some(QueuedRead { key, file, spec, is_alone: false }),
+            Ok(file) => Some(QueuedRead { key, file, spec, needs_digest, is_alone: false }),
             Err(failure) => {
                 self.finished.push(FinishedRead { key, decoded: Err(failure) });
                 None
@@ -324,13 +328,23 @@ impl InPlaceReader {
         let run = move || {
             let reads = own_reads;
             let contents = read_files(&sources, &reads);
+            let mut digests = Vec::new();
+            for (read, content) in reads.iter().zip(&contents) {
+                let content = content.as_deref().ok().filter(|_| read.needs_digest);
+                digests.push(content.map(ShortDigest::of));
+            }
             // The decoder takes a closure that reads each file. These files are already read.
             let files = contents.into_iter().map(|content| || content);
             let inputs = reads.iter().map(|read| DecodeSpec::clone(&read.spec));
             decoder::spawn(files.zip(inputs), move |decoded| {
-                let inputs = decoded.into_iter().map(Result::flatten);
+                let mut inputs = Vec::from_iter(decoded.into_iter().map(Result::flatten));
+                for (input, digest) in inputs.iter_mut().zip(digests) {
+                    if let Ok(image) = input {
+                        image.digest = digest;
+                    }
+                }
                 // Fails only during shutdown.
-                let _ = sender.send(DecodedChunk { number, inputs: inputs.collect() });
+                let _ = sender.send(DecodedChunk { number, inputs });
             });
         };
         match threads.submit(run) {

@@ -19,6 +19,7 @@ use dlc_os::small_lru::SmallLru;
 use dlc_predictor::{CandidateChecks, Feed, Pass, PassResult, Quarantine, RowSize};
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
+use dlc_types::parts::ShortDigest;
 use dlc_types::{JobId, Time, is_shorter};
 use parking_lot::Mutex;
 
@@ -79,7 +80,11 @@ pub(crate) struct InferenceTask {
     /// How long the task waited for files from other nodes. The `preprocess` thread sets this value
     /// before it closes the queue of decoded images.
     pub(crate) waited: Arc<OnceLock<Duration>>,
+    pub(crate) digests: Digests,
 }
+
+/// The digests of a task's files. The `preprocess` thread adds each before it queues the image.
+pub(crate) type Digests = Arc<Mutex<Vec<(u32, ShortDigest)>>>;
 
 impl LocalPass {
     fn run(
@@ -144,7 +149,7 @@ pub(crate) fn run(
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => break,
         };
-        let InferenceTask { id, job, model, work, assigned_at, waited } = task;
+        let InferenceTask { id, job, model, work, assigned_at, waited, digests } = task;
         let mut result = match work {
             Work::Local(pass) => {
                 let findings = jobs.get_or_insert_with(job, |_| JobFindings::default());
@@ -163,6 +168,7 @@ pub(crate) fn run(
             }
         };
         result.waited = waited.get().copied().unwrap_or_default();
+        result.digests = std::mem::take(&mut digests.lock());
         result.duration = shared.clock.now().since(assigned_at);
         shared.counters.increment(Counter::Tasks);
         shared.counters.add(Counter::TaskUs, result.duration.as_micros() as u64);

@@ -145,6 +145,7 @@ mod tests {
             }),
             image: None,
             version: None,
+            needs_digest: false,
             holders: Vec::new(),
         }
     }

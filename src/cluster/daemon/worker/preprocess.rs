@@ -21,14 +21,14 @@ use dlc_messages::scheduler::task::{Task, TaskInput, TaskResult};
 use dlc_messages::timeouts::TASK_DEADLINE_MIN;
 use dlc_model::postprocess::StopSignal;
 use dlc_node::io::NodeEvent;
-use dlc_predictor::decoder::DecodeSpec;
+use dlc_predictor::decoder::{DecodeSpec, Decoded, Prepared};
 use dlc_predictor::{Feed, Pass, RowSpec, decoder};
 use dlc_types::input_result::InputFailure;
 use dlc_types::{Time, is_shorter};
 
 use super::calls::CallPass;
 use super::in_place::{FinishedRead, InPlaceReader, ReadRequest};
-use super::infer::{InferenceTask, LocalPass, Work};
+use super::infer::{Digests, InferenceTask, LocalPass, Work};
 use super::inputs::{Fetched, InputKey, Preparation, batch_length, read_and_decode};
 use super::label_sets::LabelSets;
 use super::load::{ModelCache, ReadyModel};
@@ -72,17 +72,26 @@ struct OpenTask {
     waited: Duration,
     /// Where `infer` finds the final value of `waited`.
     total_waited: Arc<OnceLock<Duration>>,
+    digests: Digests,
     feed: Arc<Feed>,
 }
 
 impl OpenTask {
+    /// Passes the input with this `index` to the model.
+    fn push(&self, index: u32, decoded: Decoded) {
+        if let Ok(Prepared { digest: Some(digest), .. }) = decoded {
+            self.digests.lock().push((index, digest));
+        }
+        self.feed.push(index, decoded);
+    }
+
     /// Pushes the prefetched `inputs` to the model's queue, and queues the other inputs for
     /// reading.
     fn add(&mut self, inputs: &[TaskInput], prefetcher: &mut Prefetcher) {
         for input in inputs {
             let key = self.preparation.key(input);
             if let Some(prepared) = prefetcher.take(&key) {
-                self.feed.push(input.index, Ok(prepared));
+                self.push(input.index, Ok(prepared));
             } else {
                 self.awaited.insert(key, input.index);
                 self.unread.push_back(input.clone());
@@ -202,6 +211,7 @@ impl PreprocessThread {
             work,
             assigned_at,
             waited: Arc::default(),
+            digests: Digests::default(),
         };
         self.feed = Some(feed.clone());
         let decoding = assignment.output.decoding();
@@ -213,6 +223,7 @@ impl PreprocessThread {
             first_read: None,
             waited: self.reader.waited_since(assigned_at),
             total_waited: inference.waited.clone(),
+            digests: inference.digests.clone(),
             feed,
         };
         for (index, image) in self.shared.unfinished.resume(&mut assignment) {
@@ -334,9 +345,10 @@ impl PreprocessThread {
             match fetched {
                 Fetched::Decoded(decoded) => self.deliver(FinishedRead { key, decoded }),
                 Fetched::InPlace(file) => {
-                    let image = inputs[position].image.clone();
-                    let version = inputs[position].version;
-                    requests.push(ReadRequest { key, file, image, version, spec: spec.clone() })
+                    let TaskInput { version, needs_digest, ref image, .. } = inputs[position];
+                    let image = image.clone();
+                    let spec = spec.clone();
+                    requests.push(ReadRequest { key, file, image, version, needs_digest, spec })
                 }
             }
         }
@@ -349,7 +361,7 @@ impl PreprocessThread {
         if let Some(task) = &mut self.task
             && let Some(index) = task.awaited.remove(&key)
         {
-            task.feed.push(index, decoded);
+            task.push(index, decoded);
         } else if let Ok(image) = decoded {
             self.prefetcher.add_decoded(key, self.shared.clock.now(), image);
         }

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use dlc_datasets::{Decompressors, Listing, ReadAhead, ShardPage, Source, list_shard, witnesses};
+use dlc_datasets::{
+    Decompressors, Listing, ReadAhead, ShardPage, Source, hash_files, list_shard, witnesses,
+};
 use dlc_messages::scheduler::listing::ListRequest;
 use dlc_messages::scheduler::task::{EncodedImage, Listed};
 use dlc_node::io::NodeEvent;
@@ -295,6 +297,12 @@ impl JobSource {
         Ok(listed)
     }
 
+    fn hash(&self, request: &ListRequest) -> Result<ListedPage, NodeFault> {
+        let source = self.open(&request.source)?;
+        let digests = hash_files(&self.shares, &source, &request.to_hash)?;
+        Ok(ListedPage { digests, ..ListedPage::default() })
+    }
+
     fn check_verified(&self, id: Option<RootId>) -> Result<(), NodeFault> {
         let is_verified = self.state.lock().verified.as_ref().is_some_and(|root| root.id == id);
         if is_verified { Ok(()) } else { Err(NodeFault::Unverified) }
@@ -398,6 +406,9 @@ impl SourcesThread {
             };
             let content = content.map_err(|error| NodeFault::Uploaded(error.to_string()))?;
             directory.state.lock().uploaded = Some(content.into());
+        }
+        if !request.to_hash.is_empty() {
+            return Ok(Listed { page: directory.hash(request)?, images: Vec::new() });
         }
         // This cursor walks the directory. Any other cursor lists the contents of a shard.
         if request.id == CursorId::ROOT {

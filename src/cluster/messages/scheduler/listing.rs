@@ -35,6 +35,9 @@ pub struct ListRequest {
     /// The id of the [`ShardRead`](crate::scheduler::splits::ShardRead) that the request carries
     /// out, if any.
     pub read: Option<ReadId>,
+    /// If the page is listed already, those of its files whose digests are wanted. An entry of a
+    /// list comes with its [version](dlc_types::parts::Identity::version_of_entry).
+    pub to_hash: Vec<(Locator, Option<u64>)>,
 }
 
 /// An input that the worker reads in place.

@@ -8,6 +8,7 @@ use dlc_types::job::{Decoding, OutputSpec};
 use dlc_types::metrics::stages::StageTimes;
 use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
+use dlc_types::parts::ShortDigest;
 use dlc_types::source::listing::{ListedPage, Locator};
 use dlc_types::{JobId, LocatedBlob, Member};
 
@@ -64,6 +65,8 @@ pub struct TaskInput {
     /// For an entry of a list, the [version](dlc_types::parts::Identity::content) that its row will
     /// record, if that is known. The address in `content` has no stamp of its own.
     pub version: Option<u64>,
+    /// Whether the input's row records the digest of its file.
+    pub needs_digest: bool,
 }
 
 /// The bytes of an image file. Clones share the bytes.
@@ -100,6 +103,9 @@ pub struct TaskResult {
     /// endpoint. The worker continues where it has stopped if they are in its next task of this
     /// job.
     pub unfinished: Vec<u32>,
+    /// The digests of the files that the task has decoded, by input index, where they are
+    /// [needed](TaskInput::needs_digest).
+    pub digests: Vec<(u32, ShortDigest)>,
     /// How many tiles or boxes the unfinished inputs have left.
     pub regions_left: u32,
     /// How long the task waited for files from other nodes.
@@ -125,6 +131,7 @@ impl TaskResult {
             id,
             rows,
             unfinished: Vec::new(),
+            digests: Vec::new(),
             regions_left: 0,
             waited,
             duration: Duration::ZERO,

@@ -27,6 +27,11 @@ impl PartsProgress {
     pub fn run(&self) -> Option<&RunSummary> {
         self.table.as_ref()?.run.as_deref()
     }
+
+    /// Returns how many inputs have kept their rows. Updated rows count once the run has completed.
+    pub fn kept_rows(&self) -> u64 {
+        self.run().map_or(self.unchanged, |run| run.unchanged)
+    }
 }
 
 /// A log entry about a job's writer. Only the coordinator proposes it to the Raft log.

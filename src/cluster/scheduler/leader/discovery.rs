@@ -8,6 +8,7 @@
 //!
 //! A job over SDFS files has its inputs from the start. It needs only the last step.
 
+mod hashing;
 mod listing;
 mod lookup;
 mod new_splits;
@@ -114,6 +115,11 @@ impl Discovery {
         nodes: &Nodes,
         source: &SourceHealth,
     ) -> Option<String> {
+        if let Some(node) = self.new_splits.hashing_node() {
+            return Some(format!(
+                "{node} is reading files with new times, to find those that have changed"
+            ));
+        }
         self.shard_reads.explain(job).or_else(|| self.lister.explain(job, nodes, source))
     }
 }
@@ -232,7 +238,8 @@ impl Discovery {
 
 /// Answers.
 impl Discovery {
-    /// Handles the next `page` of the root. Returns whether it was awaited.
+    /// Handles the next `page` of the root, or the digests of a page's files. Returns whether the
+    /// job may now go on.
     pub(crate) fn handle_listed(
         &mut self,
         job: &Job,
@@ -243,6 +250,10 @@ impl Discovery {
         let Some(listing) = job.inputs.listing().filter(|_| !job.is_aborted()) else {
             return false;
         };
+        if !asked.to_hash.is_empty() {
+            self.new_splits.handle_digests(node, asked, page);
+            return true;
+        }
         if !self.lister.accept(listing, node, asked) {
             return false;
         }
@@ -330,6 +341,7 @@ mod tests {
             uploaded: None,
             lost_inputs: Some(2..2),
             read: None,
+            to_hash: Vec::new(),
         };
         assert!(!discovery.handle_listed_again(log.job(), &asked, ListedPage::default()));
     }

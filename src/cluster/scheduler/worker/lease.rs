@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dlc_messages::scheduler::leases::{Input, LeaseReport, LeaseUpdate, LeaseVersion, LeasedRead};
-use dlc_messages::scheduler::task::{EncodedImage, Listed, TaskInput};
+use dlc_messages::scheduler::task::{EncodedImage, Listed, TaskInput, TaskResult};
 use dlc_types::downloads::{DownloadOrder, DownloadReport, DownloadState};
+use dlc_types::parts::ShortDigest;
 use dlc_types::source::listing::Locator;
 use dlc_types::{InputSet, JobId, Member, NodeId, Time, View};
 
@@ -31,6 +32,8 @@ pub(super) struct OwnLease {
     inputs: BTreeMap<u32, Arc<Input>>,
     /// The images that the node has read together with their shard.
     images: BTreeMap<u32, EncodedImage>,
+    /// The digests of the files that were decoded. An unfinished input gets its row in a later task.
+    digests: BTreeMap<u32, ShortDigest>,
     /// The keys of `inputs`. The other sets are subsets of this set.
     owned: InputSet,
     /// The inputs that a task can compute now. A URL is ready once its download has ended.
@@ -160,6 +163,7 @@ impl OwnLease {
         for index in removed.indexes() {
             self.inputs.remove(&index);
             self.images.remove(&index);
+            self.digests.remove(&index);
             if let Some(downloads) = &mut self.downloads {
                 downloads.remove(index);
             }
@@ -202,6 +206,16 @@ impl OwnLease {
             holders: live_holders(holders, view),
             image: self.images.get(&index).cloned(),
             version: head.identity.and_then(|identity| identity.version_of_entry()),
+            needs_digest: head.identity.is_some_and(|identity| identity.is_file()),
+        }
+    }
+
+    /// Remembers the digests in `result`, and replaces them by those of all its rows.
+    pub(super) fn complete_digests(&mut self, result: &mut TaskResult) {
+        let digests = result.digests.drain(..);
+        self.digests.extend(digests.filter(|(index, _)| self.inputs.contains_key(index)));
+        for (index, _) in &result.rows {
+            result.digests.extend(self.digests.get(index).map(|digest| (*index, *digest)));
         }
     }
 

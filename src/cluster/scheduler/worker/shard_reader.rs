@@ -103,6 +103,7 @@ impl ShardReader {
             uploaded,
             lost_inputs: None,
             read: Some(id),
+            to_hash: Vec::new(),
         })
     }
 

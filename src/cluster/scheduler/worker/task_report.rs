@@ -107,10 +107,15 @@ impl AcceptedTask {
             choice: result.choice,
             calls: result.calls,
         };
+        let digests = BTreeMap::from_iter(result.digests);
         for (index, attempt) in result.rows {
             if !self.holds_rows {
                 report.rows.extend(attempt.ok());
-            } else if let Some(row) = held_row(&self.inputs[&index], attempt) {
+            } else if let Some(mut row) = held_row(&self.inputs[&index], attempt) {
+                // Only the digest of the very bytes that were decoded may vouch for the result.
+                if let Some(identity) = &mut row.identity {
+                    identity.digest = digests.get(&index).copied();
+                }
                 report.held_bytes += row.bytes() as u64;
                 store.hold(self.assigned.job, row);
             }

@@ -58,12 +58,14 @@ impl SavedTable {
     }
 
     /// Calls `compute` with each batch of rows, on several threads. Calls `visit` with the results,
-    /// in the order of the rows. The rows of parts have their identities and true labels.
+    /// in the order of the rows. The rows of parts have their identities and true labels, and all
+    /// rows have their values of the columns `kept`.
     ///
     /// # Errors
     /// A file is damaged, or has no valid embeddings, or `visit` fails.
     pub fn scan_embeddings<T: Send, E: From<SavedTableError>>(
         &self,
+        kept: &[String],
         compute: impl Fn(Vec<EmbeddingRow>) -> T + Sync,
         mut visit: impl FnMut(T) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -79,7 +81,7 @@ impl SavedTable {
                 let own = pieces.iter().skip(first).step_by(threads);
                 let compute = &compute;
                 thread::Builder::new()
-                    .spawn_scoped(scope, move || read_pieces(own, compute, &sender))
+                    .spawn_scoped(scope, move || read_pieces(own, kept, compute, &sender))
                     .map_err(|error| self.failure(Fault::Thread(error)))?;
                 receivers.push(receiver);
             }
@@ -110,11 +112,12 @@ impl SavedTable {
 
 fn read_pieces<'a, T>(
     pieces: impl Iterator<Item = &'a Piece<'a>>,
+    kept: &[String],
     compute: &impl Fn(Vec<EmbeddingRow>) -> T,
     sender: &Sender<Message<T>>,
 ) {
     for piece in pieces {
-        let ended = piece.read(|rows| sender.send(Ok(Some(compute(rows)))).is_ok());
+        let ended = piece.read(kept, |rows| sender.send(Ok(Some(compute(rows)))).is_ok());
         let has_failed = ended.is_err();
         if sender.send(ended.map(|()| None)).is_err() || has_failed {
             return;
@@ -126,6 +129,7 @@ impl Piece<'_> {
     /// Passes each batch of rows to `visit`, for as long as that returns `true`.
     fn read(
         &self,
+        kept: &[String],
         mut visit: impl FnMut(Vec<EmbeddingRow>) -> bool,
     ) -> Result<(), SavedTableError> {
         let (file, reader, index, groups) = match self {
@@ -139,7 +143,7 @@ impl Piece<'_> {
             }
         };
         let mut inputs = index.into_inputs();
-        for rows in reader.embeddings(groups).map_err(|error| file.error(error))? {
+        for rows in reader.embeddings(groups, kept).map_err(|error| file.error(error))? {
             let mut rows = rows.map_err(|error| file.error(error))?;
             for (row, (identity, truth)) in rows.iter_mut().zip(&mut inputs) {
                 row.identity = Some(identity);

@@ -106,7 +106,7 @@ fn open_directory(table: &str) -> Result<TableFiles, OpenError> {
             continue;
         }
         match kind {
-            EntryKind::File(stamp) => {
+            EntryKind::File(stamp, _) => {
                 missing.remove(&name);
                 files.push(FilePart::whole(path, stamp));
             }

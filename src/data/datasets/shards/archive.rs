@@ -2,8 +2,8 @@
 //!
 //! As in WebDataset, consecutive members whose paths agree up to the first dot of the name are one
 //! *sample*, and a section ends between samples. Each image is an input. Its [`sidecars`] are the
-//! members with metadata about it, such as a caption. `--keep` names them by their extensions, and
-//! `cls` is its true label.
+//! members with metadata about it, such as a caption. `--keep` names them by their extensions, or
+//! names a field of their JSON. `cls` is the image's true label.
 
 mod header;
 mod members;
@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 use dlc_image::FILE_BYTES_MAX;
 use dlc_rows::Value;
+use dlc_types::source::kept::{KeptColumn, KeptType};
 use dlc_types::source::listing::{ByteRange, FilePart, PAGE_BYTES_MAX, RelativePath};
 use dlc_types::source::selection::Selection;
 
@@ -26,6 +27,7 @@ use super::reader::SectionReader;
 use super::section::{
     Content, HELD_BYTES_MAX, KEPT_BYTES_MAX, Position, SECTION_BYTES, Sample, Section,
 };
+use super::text_list::JsonField;
 use crate::content::ContentError;
 use crate::image_files::{HEADER_BYTES, is_image_header};
 use crate::source::Source;
@@ -96,6 +98,7 @@ pub(super) fn read_section(
     let is_damaged = end.is_err() || scan.section.damage.is_some();
     let may_replace_results = source.selection.run.is_some_and(|run| run.is_repeated);
     let push = |mut sample: Sample| {
+        sample = extract_fields(sample, &mut scan.fields);
         // A failure to read must not replace a result (guarantee P20).
         if is_damaged && may_replace_results && may_be_incomplete(&sample) {
             let cause = "the damage of its archive may have cut off a part of this sample".into();
@@ -106,7 +109,27 @@ pub(super) fn read_section(
     for unused_label in members.into_samples(&scan.kept, push) {
         scan.skip(&unused_label, &Skip::NotAnImage);
     }
+    if !scan.section.samples.is_empty() {
+        let kind_of =
+            |field: Option<JsonField>| field.map_or(KeptType::Text, |field| field.column.kind);
+        scan.section.kept_types = scan.fields.into_iter().map(kind_of).map(Some).collect();
+    }
     scan.section.finish(start, end)
+}
+
+/// Replaces each kept JSON document of `sample` by its field, if its column is one of `fields`.
+fn extract_fields(mut sample: Sample, fields: &mut [Option<JsonField>]) -> Sample {
+    for (value, field) in sample.kept.iter_mut().zip(fields) {
+        let (Value::Text(document), Some(field)) = (&*value, field) else { continue };
+        match field.read(document) {
+            Ok(found) => *value = found,
+            Err(error) => {
+                let cause = format!("its `{}` member {error}", field.extension);
+                return Sample::bare(Content::Invalid { name: sample.content.name(), cause });
+            }
+        }
+    }
+    sample
 }
 
 /// Returns whether `sample` lacks a kept member, or has a member that ends in zeros, as in an
@@ -126,6 +149,8 @@ struct Scan<'a> {
     file: &'a FilePart,
     /// The extensions of the kept members.
     kept: Vec<String>,
+    /// For each kept column, the field of its members' JSON, if it is only that field.
+    fields: Vec<Option<JsonField>>,
     start: Position,
     /// Whether the section keeps the bytes of its images in memory, and not only their locations.
     holds_images: bool,
@@ -163,11 +188,19 @@ impl OpenSample {
 
 impl<'a> Scan<'a> {
     fn open(source: &'a Source, file: &'a FilePart, start: Position) -> Result<Self, ShardError> {
-        let kept = source.selection.kept.iter();
+        let mut kept = Vec::new();
+        let mut fields = Vec::new();
+        for KeptColumn { name, .. } in &source.selection.kept {
+            let field = JsonField::of_column(name);
+            let extension = field.as_ref().map(|field| field.extension.as_str());
+            kept.push(extension.unwrap_or(name.trim_start_matches('.')).into());
+            fields.push(field);
+        }
         Ok(Scan {
             reader: SectionReader::open(source, file, start)?,
             file,
-            kept: kept.map(|kept| kept.name.trim_start_matches('.').into()).collect(),
+            kept,
+            fields,
             start,
             holds_images: true,
             members: Members::default(),
@@ -179,12 +212,21 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// Scans the range, and fails unless each extension that `--keep` names occurs in it.
+    /// Scans the range, and fails unless each member or field that `--keep` names occurs in it.
     fn check_kept(mut self) -> Result<(), ShardError> {
         let end = self.run();
-        let names = || self.members.sidecars.iter().map(|sidecar| &sidecar.name);
-        let is_missing = |kept: &&String| names().all(|name| strip_extension(name, kept).is_none());
-        let Some(name) = self.kept.iter().find(is_missing).cloned() else { return Ok(()) };
+        let is_missing = |(extension, field): &(&String, &Option<JsonField>)| {
+            let mut members = self.members.sidecars.iter();
+            !members.any(|Member { name, content, .. }| {
+                let has_field =
+                    |field: &JsonField| content.as_ref().is_ok_and(|text| field.is_in(text));
+                strip_extension(name, extension).is_some() && field.as_ref().is_none_or(has_field)
+            })
+        };
+        let Some((extension, field)) = self.kept.iter().zip(&self.fields).find(is_missing) else {
+            return Ok(());
+        };
+        let name = field.as_ref().map_or(extension, |field| &field.column.name).clone();
         end?;
         if self.members.images.is_empty() {
             return Err(ContentError::NoRows.into());

@@ -7,6 +7,7 @@ mod delimited;
 mod head;
 mod header;
 mod json;
+mod json_field;
 mod json_lines;
 mod json_values;
 mod label_table;
@@ -19,6 +20,7 @@ use dlc_types::source::selection::{Format, Selection};
 
 use self::delimited::Fields;
 use self::head::HEAD_BYTES;
+pub(super) use self::json_field::JsonField;
 use self::json_lines::JsonColumns;
 pub(crate) use self::label_table::{LabelRow, LabelTable};
 use self::labelled_lines::LabelledLines;

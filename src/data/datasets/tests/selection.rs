@@ -22,7 +22,7 @@ impl Tree {
 
     fn selected(&self, path: &str) -> Vec<String> {
         let entries = self.source(path).detect_format().unwrap().entries(None).unwrap().flatten();
-        let files = entries.filter(|entry| matches!(entry.kind, EntryKind::File(_)));
+        let files = entries.filter(|entry| matches!(entry.kind, EntryKind::File(..)));
         files.map(|entry| entry.path.to_string()).collect()
     }
 

@@ -7,6 +7,7 @@ use arrow_array::{Array, RecordBatch};
 
 use super::{ReadError, read_error, read_file};
 use crate::arrow::values::kept_value;
+use crate::record::Value;
 
 /// The columns that [`to_rows`] needs.
 pub(super) const COLUMNS: [&str; 3] = ["file", "error", "embedding"];
@@ -20,13 +21,17 @@ pub struct EmbeddingRow {
     pub truth: Option<String>,
     /// The version of the image, which the caller fills in likewise.
     pub identity: Option<dlc_types::parts::Identity>,
+    /// The values of the further columns that were asked for.
+    pub kept: Vec<Value>,
     /// At least one value, of which all are finite. Or the message of an error row.
     pub embedding: Result<Vec<f32>, String>,
 }
 
-/// Converts a `batch` with the [`COLUMNS`]. It begins after `rows_before` rows of its file.
+/// Converts a `batch` with the [`COLUMNS`] and the columns `kept`. It begins after `rows_before`
+/// rows of its file.
 pub(super) fn to_rows(
     batch: &RecordBatch,
+    kept: &[String],
     rows_before: u64,
 ) -> Result<Vec<EmbeddingRow>, ReadError> {
     let [files, errors, embeddings] = COLUMNS
@@ -41,7 +46,13 @@ pub(super) fn to_rows(
             Some(message) => Err(message),
             None => Ok(read_vector(embeddings, index).ok_or_else(|| invalid("embedding"))?),
         };
+        let mut values = Vec::with_capacity(kept.len());
+        for name in kept {
+            let value = batch.column_by_name(name).and_then(|column| kept_value(column, index));
+            values.push(value.ok_or_else(|| invalid(name))?);
+        }
         rows.push(EmbeddingRow {
+            kept: values,
             file: file.ok_or_else(|| invalid("file"))?,
             truth: None,
             identity: None,

@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use arrow_array::RecordBatch;
 use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
+use dlc_types::source::kept::KeptType;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ParquetRecordBatchReaderBuilder};
 use parquet::errors::ParquetError;
@@ -38,6 +39,8 @@ type Batches = Box<dyn Iterator<Item = Result<RecordBatch, ParquetError>>>;
 pub(super) struct Header {
     pub(super) columns: Vec<String>,
     pub(super) metadata: BTreeMap<String, String>,
+    /// The type of each column of a Parquet file, if the column can be kept.
+    pub(super) types: Vec<Option<KeptType>>,
     encoding: Encoding,
 }
 
@@ -63,7 +66,7 @@ impl Header {
             }
             TableFormat::Parquet => return Ok(without_panic(|| Header::of_parquet(file))?),
         };
-        Ok(Header { columns, metadata: BTreeMap::new(), encoding })
+        Ok(Header { columns, metadata: BTreeMap::new(), types: Vec::new(), encoding })
     }
 
     fn of_parquet(file: &TableFile) -> Result<Header, ParquetError> {
@@ -71,9 +74,9 @@ impl Header {
         let entries = footer.file_metadata().key_value_metadata().into_iter().flatten();
         let entries = entries.filter_map(|entry| Some((entry.key.clone(), entry.value.clone()?)));
         let metadata = entries.collect();
-        let reading = FileSchema::new(footer)?.reading;
+        let FileSchema { reading, types } = FileSchema::new(footer)?;
         let columns = reading.schema().fields().iter().map(|field| field.name().clone()).collect();
-        Ok(Header { columns, metadata, encoding: Encoding::Parquet(reading) })
+        Ok(Header { columns, metadata, types, encoding: Encoding::Parquet(reading) })
     }
 
     fn positions(&self, names: &[&str]) -> Result<Vec<usize>, ReadError> {

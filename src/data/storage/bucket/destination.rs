@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use dlc_tables::{Listing, Storage, StorageError, StoredFile};
 use dlc_types::parts::DestinationFile;
-use dlc_types::source::listing::ByteRange;
+use dlc_types::source::listing::{ByteRange, ChangeTime};
 
 use super::Prefix;
 use crate::s3::{Client, Download, ListedObject, Pagination, S3Error};
@@ -33,7 +33,8 @@ impl BucketDestination {
     /// stands for the prefix itself.
     fn describe(&self, object: ListedObject) -> Option<StoredFile> {
         let name = object.key.strip_prefix(&self.0.key("")).filter(|name| !name.is_empty())?;
-        Some(StoredFile { name: name.into(), bytes: Some(object.bytes) })
+        let change_time = ChangeTime::default();
+Some(StoredFile { name: name.into(), bytes: Some(object.bytes), change_time })
     }
 }
 

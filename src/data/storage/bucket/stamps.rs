@@ -3,7 +3,7 @@
 //! One LIST request covers 1,000 keys, and costs as much as 12 HEAD requests. So the keys are
 //! listed for as long as enough of them are wanted, and each remaining object gets a HEAD request.
 
-use dlc_types::source::listing::RelativePath;
+use dlc_types::source::listing::{ChangeTime, RelativePath};
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,8 @@ impl Prefix {
             }
             for ((_, file), reply) in batch.iter().zip(replies) {
                 if let Ok((bytes, etag)) = reply {
-                    stamps.found.insert((*file).clone(), stamp(bytes, &etag));
+                    let found = (stamp(bytes, &etag), ChangeTime::default());
+stamps.found.insert((*file).clone(), found);
                 }
             }
         }
@@ -79,7 +80,8 @@ impl Prefix {
             listed_to = last.key.clone();
             for object in page.objects {
                 if let Some(file) = unknown.remove(&object.key) {
-                    stamps.found.insert(file.clone(), stamp(object.bytes, &object.etag));
+                    let found = (stamp(object.bytes, &object.etag), ChangeTime::default());
+stamps.found.insert(file.clone(), found);
                 }
             }
         }

@@ -13,7 +13,7 @@ use dlc_os::links;
 use dlc_os::links::{IfMissing, LinkError};
 use dlc_tables::{Listing, Storage, StorageError, StoredFile};
 use dlc_types::parts::{DestinationFile, hash};
-use dlc_types::source::listing::ByteRange;
+use dlc_types::source::listing::{ByteRange, ChangeTime};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -120,12 +120,12 @@ fn sync(directory: &OwnedFd) -> Result<(), StorageError> {
 /// file that was deleted meanwhile.
 fn describe(directory: &OwnedFd, name: String) -> Option<Result<StoredFile, StorageError>> {
     if DestinationFile::parse(&name).is_none() {
-        return Some(Ok(StoredFile { name, bytes: None }));
+        return Some(Ok(StoredFile { name, bytes: None, change_time: ChangeTime::default() }));
     }
     match fresh::status(directory, name.as_ref()) {
-        Ok(Status { file_type, stamp }) => {
+        Ok(Status { file_type, stamp, change_time }) => {
             let bytes = (file_type == FileType::RegularFile).then_some(stamp.bytes);
-            Some(Ok(StoredFile { name, bytes }))
+            Some(Ok(StoredFile { name, bytes, change_time }))
         }
         Err(Errno::NOENT) => None,
         Err(cause) => Some(Err(of_errno(cause))),

@@ -16,7 +16,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_types::source::address::is_in_bucket;
-use dlc_types::source::listing::FileStamp;
+use dlc_types::source::listing::{ChangeTime, FileStamp};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags};
 use rustix::io::Errno;
 
@@ -35,13 +35,14 @@ const OVERLAPPED_FILES_MIN: usize = 4;
 pub(super) struct Status {
     pub(super) file_type: FileType,
     pub(super) stamp: FileStamp,
+    pub(super) change_time: ChangeTime,
 }
 
 /// Returns the attributes of `path` below `base` as its server has them now, without following a
 /// final link. An empty path means `base` itself. The directories along the path must be fresh.
 pub(super) fn status(base: impl AsFd, path: &Path) -> Result<Status, Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-    let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::MTIME;
+    let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::CTIME;
     let found = match rustix::fs::statx(&base, path, flags, wanted) {
         // The filters of some containers forbid `statx`.
         Err(Errno::NOSYS) => return cached_status(base, path),
@@ -51,6 +52,7 @@ pub(super) fn status(base: impl AsFd, path: &Path) -> Result<Status, Errno> {
     Ok(Status {
         file_type: FileType::from_raw_mode(found.stx_mode.into()),
         stamp: stamp_of(found.stx_size, time.tv_sec, time.tv_nsec.into()),
+        change_time: change_time_of(found.stx_ctime.tv_sec, found.stx_ctime.tv_nsec.into()),
     })
 }
 
@@ -60,6 +62,7 @@ pub(super) fn cached_status(base: impl AsFd, path: &Path) -> Result<Status, Errn
     Ok(Status {
         file_type: FileType::from_raw_mode(found.st_mode),
         stamp: stamp_of(found.st_size as u64, found.st_mtime, found.st_mtime_nsec),
+        change_time: change_time_of(found.st_ctime, found.st_ctime_nsec),
     })
 }
 
@@ -67,6 +70,11 @@ pub(super) fn cached_status(base: impl AsFd, path: &Path) -> Result<Status, Errn
 pub(super) fn stamp_of(bytes: u64, seconds: i64, nanoseconds: u64) -> FileStamp {
     let milliseconds = (nanoseconds / 1_000_000) as i64;
     FileStamp { bytes, revision: seconds.saturating_mul(1000).saturating_add(milliseconds) }
+}
+
+/// Returns the change time that is `seconds` and `nanoseconds` after 1970.
+pub(super) fn change_time_of(seconds: i64, nanoseconds: u64) -> ChangeTime {
+    ChangeTime(seconds.saturating_mul(1_000_000_000).saturating_add_unsigned(nanoseconds))
 }
 
 /// Returns whether [`overlapped_statuses`] saves time for `count` files in `directory`.

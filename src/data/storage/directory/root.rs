@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_os::progress;
 use dlc_os::progress::WatchGuard;
-use dlc_types::source::listing::{ByteRange, FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{ChangeTime, ByteRange, FilePart, FileStamp, RelativePath};
 use rustix::fs::{CWD, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;
 
@@ -102,7 +102,19 @@ impl Root {
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
             return Err(FileError::NotRegular.into());
         }
-        Ok(OpenFile { root: self, file: file.into(), stamp: stamp_of(&stat) })
+        let change_time = fresh::change_time_of(stat.st_ctime, stat.st_ctime_nsec);
+        Ok(OpenFile { root: self, file: file.into(), stamp: stamp_of(&stat), change_time })
+    }
+
+    /// Returns the stamp and the change time that a regular file has on its server now.
+    pub(super) fn examine(
+        &self,
+        path: &RelativePath,
+    ) -> Result<(FileStamp, ChangeTime), SourceError> {
+        let _watch = self.watch(&path.0);
+        fresh::refresh_below(&self.handle, path.as_path());
+        let file = self.open_regular(path, open::HANDLE)?;
+        Ok((file.stamp, file.change_time))
     }
 
     /// Opens the file of `part` for reading, if it still has the listed stamp.
@@ -117,7 +129,7 @@ impl Root {
         &self,
         directory: &Path,
         files: &[&RelativePath],
-    ) -> Vec<(RelativePath, FileStamp)> {
+    ) -> Vec<(RelativePath, (FileStamp, ChangeTime))> {
         let _watch = self.watch(directory.as_os_str().as_bytes());
         fresh::refresh_below(&self.handle, directory);
         let path = Path::new(".").join(directory);
@@ -135,9 +147,11 @@ impl Root {
         let mut stamps = Vec::new();
         for (file, status) in files.iter().zip(statuses) {
             let stamp = match status {
-                Ok(Status { file_type: FileType::RegularFile, stamp }) => Some(stamp),
+                Ok(Status { file_type: FileType::RegularFile, stamp, change_time }) => {
+                    Some((stamp, change_time))
+                }
                 // The target of a link must be refreshed, and must be within the shares.
-                Ok(Status { file_type: FileType::Symlink, .. }) => self.stamp(file).ok(),
+                Ok(Status { file_type: FileType::Symlink, .. }) => self.examine(file).ok(),
                 _ => None,
             };
             stamps.extend(stamp.map(|stamp| ((*file).clone(), stamp)));
@@ -182,7 +196,8 @@ pub(super) struct OpenFile<'a> {
     root: &'a Root,
     file: File,
     /// The file's size and modification time when it was opened.
-    pub(super) stamp: FileStamp,
+    stamp: FileStamp,
+    change_time: ChangeTime,
 }
 
 impl OpenFile<'_> {

@@ -405,7 +405,7 @@ fn visit_file(status: Status) -> Result<Visit, SourceError> {
     if status.file_type != FileType::RegularFile {
         return Err(FileError::NotRegular.into());
     }
-    Ok(Visit::Entry(EntryKind::File(status.stamp)))
+    Ok(Visit::Entry(EntryKind::File(status.stamp, status.change_time)))
 }
 
 /// Returns whether `target` is in the directory tree `walked`, with no component below `walked`

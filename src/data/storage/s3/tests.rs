@@ -248,7 +248,7 @@ fn dots_and_empty_names_in_a_key_do_not_hide_it() {
     let expected = [
         EntryKind::Failed(FileError::DotsInKey),
         EntryKind::Failed(FileError::DotsInKey),
-        EntryKind::File(stamp(1, "e")),
+        EntryKind::File(stamp(1, "e"), Default::default()),
         EntryKind::Skipped(Skip::Unusable(FileError::DotsInKey)),
         EntryKind::Skipped(Skip::Hidden),
     ];

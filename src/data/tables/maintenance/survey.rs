@@ -3,7 +3,8 @@
 //!
 //! | a row that nothing replaces | is | and |
 //! |---|---|---|
-//! | a result whose input has an unread row, or is below an [unread path](super::unread_paths) | stale | stays, and the unread row leaves |
+//! | a result with an [update](super::updating) | unchanged | stays, and the update leaves |
+//! | a result whose input has another unread row, or is below an [unread path](super::unread_paths) | stale | stays, and the unread row leaves |
 //! | any other result that no input has claimed | vanished | stays, unless the run prunes |
 //! | an error row that no input has claimed | | leaves, unless the table has `--append` |
 //!
@@ -106,7 +107,12 @@ impl Survey {
             survey.add_unclaimed_rows(part);
         }
         for part in destination.own_parts().filter(|part| !part.unread_serials.is_empty()) {
-            survey.queue.push_back((part.file.name, part.unread_serials.clone()));
+            let updates = part.update_serials();
+            survey.count_updates(&updates);
+            let others = without(&part.unread_serials, &updates);
+            if !others.is_empty() {
+                survey.queue.push_back((part.file.name, others));
+            }
         }
         Ok(survey)
     }
@@ -143,6 +149,18 @@ impl Survey {
             }
         }
         Ok(None)
+    }
+
+    /// Counts the results with these `updates` as unchanged instead of computed.
+    fn count_updates(&mut self, updates: &RangeSet<u64>) {
+        let updated = count(&within(updates, &self.unread_results));
+        // After a failover, an input may have two updates, and must count only once.
+        for serials in updates.iter() {
+            self.unread_results.remove(serials.clone());
+        }
+        self.summary.computed = self.summary.computed.saturating_sub(updated);
+        self.summary.unchanged += updated;
+        self.summary.updated += updated;
     }
 
     /// Sorts the rows of an earlier `part` that no input has claimed and no row replaces.

@@ -69,6 +69,9 @@ pub(crate) struct Span {
     /// read says nothing about an image, so such a row never replaces a result.
     #[serde(deserialize_with = "since::<5, _, _>")]
     pub(crate) is_unread: bool,
+    /// Whether these unread rows are [updates](Row::is_update).
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub(crate) is_update: bool,
 }
 
 impl Span {
@@ -79,7 +82,8 @@ impl Span {
         };
         let is_error = row.outcome.is_error();
         let is_unread = matches!(row.outcome, Outcome::Unread(_));
-        Span { first: identity_of(row), rows: 1, is_error, refused_by, is_unread }
+        let is_update = row.is_update();
+        Span { first: identity_of(row), rows: 1, is_error, refused_by, is_unread, is_update }
     }
 
     /// Returns the outcome of one of these error rows, whose column `error` has this `reason`.

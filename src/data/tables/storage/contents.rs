@@ -1,9 +1,11 @@
 //! Lists the files of a destination, and groups them by kind.
 
+use std::collections::BTreeMap;
+
 use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
 use dlc_types::parts::{DestinationFile, PartFile, PartName};
-use dlc_types::source::listing::ByteRange;
+use dlc_types::source::listing::{ByteRange, ChangeTime};
 use serde::de::DeserializeOwned;
 
 use crate::environment::{Listing, Storage, StorageError, StoredFile};
@@ -35,6 +37,10 @@ pub(crate) struct Contents {
     pub(crate) has_manifest: bool,
     /// The name of a file that dlc has not written, if the listing has found any.
     pub(crate) foreign: Option<String>,
+    /// When each part has last changed.
+    change_times: BTreeMap<PartName, ChangeTime>,
+    /// When the manifest has last changed.
+    manifest_time: ChangeTime,
 }
 
 /// A listing that takes several steps, so that a writer renews its table lease meanwhile, and
@@ -107,7 +113,7 @@ impl Contents {
         self
     }
 
-    fn add(&mut self, StoredFile { name, bytes }: StoredFile) {
+    fn add(&mut self, StoredFile { name, bytes, change_time }: StoredFile) {
         let (Some(file), Some(bytes)) = (DestinationFile::parse(&name), bytes) else {
             let is_leftover =
                 crate::migrations::LEFTOVERS.iter().any(|prefix| name.starts_with(prefix));
@@ -119,14 +125,26 @@ impl Contents {
             return;
         };
         match file {
-            DestinationFile::Part(name) => self.parts.push(PartFile { name, bytes }),
-            DestinationFile::Manifest => self.has_manifest = true,
+            DestinationFile::Part(name) => {
+                self.parts.push(PartFile { name, bytes });
+                self.change_times.insert(name, change_time);
+            }
+            DestinationFile::Manifest => {
+                self.has_manifest = true;
+                self.manifest_time = change_time;
+            }
             DestinationFile::TableLease(epoch) => self.leases.push(epoch),
             DestinationFile::Staged { epoch, .. } | DestinationFile::StagedPart { epoch, .. } => {
                 self.staged.push((epoch, file));
             }
             DestinationFile::Marker { .. } => {}
         }
+    }
+
+    /// Returns whether there is a manifest, and the part `name` has changed after it. A run writes
+    /// the manifest only once it has checked the parts, and both times come from one clock.
+    pub(crate) fn has_changed_after_manifest(&self, name: PartName) -> bool {
+        self.has_manifest && self.change_times[&name] > self.manifest_time
     }
 
     /// Returns the next epoch, which is higher than any epoch used in this table.

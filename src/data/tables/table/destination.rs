@@ -176,16 +176,21 @@ pub(crate) struct Editor<'a> {
 }
 
 impl Editor<'_> {
+    /// Reads the part `name`, and verifies all its bytes. Returns its index and the whole file.
+    pub(crate) fn read_part(&self, name: PartName) -> Result<(PartIndex, Vec<u8>), WriteError> {
+        let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
+        let file = self.batches.environment().storage().read(DestinationFile::Part(name), range);
+        let file = file.map_err(|error| WriteError::from(error).in_part(name))?;
+        let index = PartIndex::of_file(&file).map_err(|cause| WriteError::Damaged(name, cause))?;
+        Ok((index, file))
+    }
+
     /// Reads, verifies and decodes the part `name`.
     pub(crate) fn read_rows(&self, name: PartName) -> Result<Vec<Row>, WriteError> {
-        let environment = self.batches.environment();
-        let range = ByteRange { offset: 0, length: self.destination.table.part(name).file.bytes };
-        let file = environment.storage().read(DestinationFile::Part(name), range);
-        let file = file.map_err(|error| WriteError::from(error).in_part(name))?;
-        let damaged = |cause| WriteError::Damaged(name, cause);
-        let index = PartIndex::of_file(&file).map_err(damaged)?;
-        let rows = environment.decode(&self.output(&index.columns), &file);
-        index.complete(rows.map_err(|cause| WriteError::Decode(name, cause))?).map_err(damaged)
+        let (index, file) = self.read_part(name)?;
+        let rows = self.batches.environment().decode(&self.output(&index.columns), &file);
+        let rows = rows.map_err(|cause| WriteError::Decode(name, cause))?;
+        index.complete(rows).map_err(|cause| WriteError::Damaged(name, cause))
     }
 
     /// Returns the schema that all parts should have. This visits all parts, so a scan of the table

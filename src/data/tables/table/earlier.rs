@@ -1,6 +1,6 @@
 //! Looks up inputs among the rows of earlier runs, to decide which inputs must be computed.
 //!
-//! The index takes 66 bytes per file or entry, and a few ranges per shard.
+//! The index takes 74 bytes per file or entry, and a few ranges per shard.
 //!
 //! With `--append`, an input that has no row under its own name is also looked up under the names
 //! that other datasets may have given it: see [`roots`](crate::settings::roots).
@@ -304,7 +304,8 @@ impl EarlierRows {
     }
 
     /// Compares an image file or a list entry with its `row` from an earlier run, to decide whether
-    /// the model must run again.
+    /// the model must run again. As in git's index, equal stamps and change times mean equal
+    /// contents, and otherwise the digests decide.
     fn compare(&self, input: &Identity, row: &Span) -> Verdict {
         // `UNKNOWN` means that the file could not be examined, so it does not even match itself.
         let is_same = |new, old| new != Identity::UNKNOWN && new == old;
@@ -315,18 +316,29 @@ impl EarlierRows {
             is_same(input.revision, row.first.revision) || is_same_image && self.is_appending;
         let has_become_known =
             row.first.content == Identity::UNKNOWN && input.content != Identity::UNKNOWN;
-        let state = if is_current && row.is_lasting() {
+        // A row without a digest could only be computed again, so its change time does not count.
+        let is_touched = (row.first.digest.is_some() || row.is_error)
+            && !self.is_appending
+            && input.content != Identity::UNKNOWN
+            && (!is_same_image || input.change_time != row.first.change_time);
+        let state = if is_current && row.is_lasting() && !is_touched {
             InputState::Unchanged
         } else if row.is_error {
             // The cause may be gone even if the file is the same, so every run tries again.
             InputState::Failed
+        } else if is_touched {
+            match input.digest {
+                None => InputState::Touched,
+                digest if digest == row.first.digest => InputState::SameImage,
+                Some(_) => InputState::Changed,
+            }
         } else if self.is_appending && has_become_known {
             // The result is never replaced, so a conflict would fail every later run.
             InputState::Unchanged
         } else if self.is_appending {
             InputState::Conflicting
         } else if is_same_image {
-            InputState::Relabelled
+            InputState::SameImage
         } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
             InputState::Unknown
         } else {

@@ -8,14 +8,17 @@ use crate::maintenance::merging::Merging;
 use crate::maintenance::removal::{Removal, Surplus};
 use crate::maintenance::replacement::Replacement;
 use crate::maintenance::survey::{Findings, Survey};
+use crate::maintenance::updating::Updating;
 use crate::orders::{Completion, Goal};
 use crate::storage::contents::{IfForeign, Lister};
 use crate::table::destination::{Destination, Editor};
 use crate::table::{Part, manifest};
 
 /// The stages of closing a table, in the order in which they run. A job that has not completed
-/// leaves out `Surveying` and `Merging`.
+/// leaves out `Updating`, `Surveying` and `Merging`.
 pub(crate) enum Closing {
+    /// Applies the run's updates to their earlier results.
+    Updating(Box<Updating>),
     /// Finds the rows that other rows replace.
     Comparing(Replacement),
     /// Decides about all other rows, and counts them.
@@ -29,12 +32,23 @@ pub(crate) enum Closing {
 
 impl Closing {
     pub(crate) fn new(editor: &Editor) -> Closing {
+        if let Goal::Complete(_) = editor.orders.goal {
+            let updating = Updating::new(editor);
+            if updating.parts_left() > 0 {
+                return Closing::Updating(updating.into());
+            }
+        }
+        Closing::comparing(editor)
+    }
+
+    fn comparing(editor: &Editor) -> Closing {
         Closing::Comparing(Replacement::new(editor.destination.table.parts()))
     }
 
     /// Returns how many parts the current scan has yet to read or to rewrite.
     pub(crate) fn parts_left(&self) -> usize {
         match self {
+            Closing::Updating(updating) => updating.parts_left(),
             Closing::Surveying(survey) => survey.parts_left(),
             Closing::Removing(removal) => removal.parts_left(),
             Closing::Comparing(_) | Closing::Merging(_) | Closing::Verifying(_) => 0,
@@ -46,6 +60,8 @@ impl Closing {
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         let is_complete = matches!(editor.orders.goal, Goal::Complete(_));
         match self {
+            Closing::Updating(updating) if updating.parts_left() > 0 => updating.step(editor)?,
+            Closing::Updating(_) => *self = Closing::comparing(editor),
             Closing::Comparing(replacement) => {
                 if let Some(replaced) = replacement.step(editor.batches)? {
                     *self = Closing::after_comparing(editor, replaced)?;

@@ -1,8 +1,9 @@
 //! Opens a table under a new [table lease](crate::table::table_lease): checks each part and reads
 //! its index, and removes the superseded files and the replaced rows that a killed run has left.
 //!
-//! A part is *damaged* if its size, its index or its footer is not as it was written. Such a part
-//! stops the run before any part changes, because only the user knows whether a backup exists.
+//! A part is *damaged* if it is not as it was written. Each run checks its size, its index and its
+//! footer, and all its bytes if its ctime is later than the last check. A damaged part stops the run
+//! before any part changes, because only the user knows whether a backup exists.
 
 use std::collections::VecDeque;
 
@@ -20,7 +21,7 @@ use crate::part::index::PartIndex;
 use crate::part::part_reader::PartReader;
 use crate::storage::contents::{Contents, IfForeign, Lister};
 use crate::table::Part;
-use crate::table::destination::Editor;
+use crate::table::destination::{DECODED_PARTS_MAX, Editor};
 use crate::table::index_reader::IndexReader;
 use crate::table::manifest::find_missing_parts;
 use crate::writer::admission::check_tags;
@@ -34,6 +35,7 @@ pub(crate) enum Opening {
     Loading {
         parts: IndexReader<Part>,
         superseded: Vec<PartName>,
+        unchecked: VecDeque<PartName>,
     },
     Upgrading(Upgrade),
     /// Deletes these parts of earlier runs, which could read no input.
@@ -53,7 +55,7 @@ impl Opening {
     pub(crate) fn parts_left(&self) -> usize {
         match self {
             Opening::Listing(_) | Opening::Checking(_) | Opening::Comparing(_) => 0,
-            Opening::Loading { parts, .. } => parts.parts_left(),
+            Opening::Loading { parts, unchecked, .. } => parts.parts_left() + unchecked.len(),
             Opening::Upgrading(upgrade) => upgrade.parts_left(),
             Opening::Discarding(names) => names.len(),
             Opening::Removing(removal) => removal.parts_left(),
@@ -74,11 +76,16 @@ impl Opening {
             }
             Opening::Checking(contents) => {
                 check_contents(editor, contents)?;
+                let unchecked = find_unchecked_parts(editor, contents);
                 let Contents { parts, superseded, .. } = std::mem::take(contents);
-                *self = Opening::Loading { parts: IndexReader::new(parts), superseded };
+                *self = Opening::Loading { parts: IndexReader::new(parts), superseded, unchecked };
+            }
+            Opening::Loading { parts, unchecked, .. } if parts.is_done() && !unchecked.is_empty() => {
+                let batches = editor.batches.limit(DECODED_PARTS_MAX);
+                batches.run(unchecked, &mut Vec::new(), |name| editor.read_part(*name).map(drop))?;
             }
             // A superseded file is deleted only now, because it may be the only intact version.
-            Opening::Loading { parts, superseded } if parts.is_done() => {
+            Opening::Loading { parts, superseded, .. } if parts.is_done() => {
                 if !failpoints::is_active(Failpoint::SupersededPartKept) {
                     editor.destination.delete_superseded(std::mem::take(superseded));
                 }
@@ -127,6 +134,16 @@ fn check_contents(editor: &mut Editor, contents: &Contents) -> Result<(), WriteE
         lease.save_record();
     }
     Ok(())
+}
+
+/// Returns the parts whose bytes must all be verified.
+fn find_unchecked_parts(editor: &Editor, contents: &Contents) -> VecDeque<PartName> {
+    // The job's first writer has verified the earlier parts, and the other parts are the job's own.
+    if editor.orders.first_epoch.is_some() {
+        return VecDeque::new();
+    }
+    let names = contents.parts.iter().map(|file| file.name);
+    names.filter(|name| contents.has_changed_after_manifest(*name)).collect()
 }
 
 /// Reads the index of a part, and verifies its size, its footer and the names of its kept columns.

@@ -303,7 +303,7 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row], labels: &[String]) -> Accuracy 
     }
     let names = ClassNames::of_model(labels);
     let mut truths = HashSet::new();
-    for row in rows {
+    for row in rows.iter().filter(|row| !row.is_update()) {
         let Some(truth) = &row.truth else { continue };
         let predicted = prediction(&row.outcome).ok().flatten();
         let is_correct = predicted.is_some_and(|(label, _)| label == names.translate(truth));

@@ -1,7 +1,7 @@
 //! Presents a table of results as an [`EndedJob`], so that `evaluate` needs no cluster.
 //!
-//! The rows get their true labels from the dataset, by their column `file`. Without a dataset, they
-//! get those in the index of their part. A first pass over the rows counts them, and finds what the
+//! The rows get their true labels from the dataset, by their column `file`. If that is not readable,
+//! they get those in the index of their part. A first pass over the rows counts them, and finds what the
 //! table does not record.
 
 mod columns;
@@ -33,24 +33,36 @@ pub(crate) use self::images::DatasetImages;
 use crate::CommandError;
 use crate::error::Failure;
 
+/// Where the rows of a table get their true labels.
+#[derive(Clone, Copy)]
+pub(crate) enum TrueLabels<'a> {
+    /// The labels that the table's last run has found.
+    Recorded,
+    /// The labels that the table's own dataset has now, if it is readable.
+    Current,
+    /// The labels of a dataset that the user has named, whose images are in `column`.
+    Named { dataset: &'a str, column: Option<&'a str> },
+}
+
 /// A table, and the dataset from which it was computed.
-pub(super) struct TableRows {
+pub(crate) struct TableRows {
     table: SavedTable,
     output: OutputSpec,
     dataset: Option<LabelledDataset>,
+    /// Whether the user has named the dataset. A stranger's table may name any dataset.
+    is_dataset_named: bool,
     /// The number of all rows, once they are counted.
     row_count: u64,
 }
 
 impl TableRows {
-    /// Opens the table `name`, and matches its rows with `dataset`, whose images are in `column`.
+    /// Opens the table `name`, and gives its rows their true `labels`.
     ///
     /// # Errors
     /// The table or the dataset is unreadable, or they do not belong together.
-    pub(super) fn open(
+    pub(crate) fn open(
         name: &str,
-        dataset: Option<&str>,
-        column: Option<&str>,
+        labels: TrueLabels,
     ) -> Result<(TableRows, RowsSummary), CommandError> {
         check_scheme(name).map_err(TableError::Scheme)?;
         let table = SavedTable::open(name)?;
@@ -59,10 +71,23 @@ impl TableRows {
         if output.kind == OutputKind::Raw && columns::has_line_per_box(&table)? {
             return Err(TableError::BoxesInCsv(name.into()).into());
         }
-        let dataset = dataset.map(|name| LabelledDataset::list(name, column)).transpose()?;
-        let mut rows = TableRows { table, output, dataset, row_count: 0 };
+        let dataset = match labels {
+            TrueLabels::Current if output.kind.is_classifier() => {
+                LabelledDataset::list_own(&table, &recorded)?
+            }
+            TrueLabels::Recorded | TrueLabels::Current => None,
+            TrueLabels::Named { dataset, column } => {
+                Some(LabelledDataset::list(dataset, column, &table, &recorded)?)
+            }
+        };
+        let is_dataset_named = matches!(labels, TrueLabels::Named { .. });
+        let mut rows = TableRows { table, output, dataset, is_dataset_named, row_count: 0 };
         let census = rows.take_census(&recorded)?;
-        rows.check(name, &census, &recorded)?;
+        match rows.check(name, &census, &recorded) {
+            // Only the table knows which label belongs to which of its rows.
+            Err(_) if !is_dataset_named => return TableRows::open(name, TrueLabels::Recorded),
+            checked => checked?,
+        }
         rows.row_count = census.total();
         let summary = rows.summarize(name, census, recorded);
         Ok((rows, summary))
@@ -156,7 +181,7 @@ impl TableRows {
             Err(TableModelError::Mixed { .. }) => Some(Obstacle::OtherModel),
             Err(_) if recorded.has_earlier_models => Some(Obstacle::OtherModel),
             // The rows of vanished inputs match no image of the dataset, so they do not count.
-            _ => recorded.vanished.filter(|_| self.dataset.is_none()).map(Obstacle::Vanished),
+            _ => recorded.vanished.filter(|_| !self.is_dataset_named).map(Obstacle::Vanished),
         }
     }
 
@@ -211,7 +236,7 @@ impl Thumbnails for TableRows {
     /// A stranger's table may name any of the user's images. But only the rows that match the
     /// dataset are visited, so a report shows no other image.
     fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
-        self.dataset.thumbnail(image, side)
+        self.dataset.as_mut().filter(|_| self.is_dataset_named)?.thumbnail(image, side)
     }
 }
 

@@ -65,6 +65,12 @@ pub(super) fn resolve(client: &mut Client, out: &str) -> Result<String, CommandE
     Err(ClientError::Refused(Refusal::NotWritable(roots[0].clone())).into())
 }
 
+/// Returns `out` as an absolute path or S3 address to which this process writes itself.
+pub(crate) fn resolve_own(out: &str) -> Result<String, CommandError> {
+    check_links(out)?;
+    Ok(roots(out)?.pop().expect("a destination has a form"))
+}
+
 /// Refuses a link of another user. The nodes do that too, but cannot say why.
 fn check_links(out: &str) -> Result<(), WriteError> {
     if is_in_bucket(out) {
@@ -163,7 +169,7 @@ pub(super) fn wait_for_parts(
         report.write_job(client, job)?;
     }
     let errors = ended.stats.errors;
-    let mut verdict = wait::check_table(&ended, out);
+    let mut verdict = wait::check_table(ended.info.run(), out);
     if verdict.is_ok() && errors > 0 {
         verdict = Err(DestinationError::PartsErrorRows { out: out.into(), errors }.into());
     }
@@ -185,7 +191,7 @@ pub(super) fn wait_for_parts(
 
 /// Why `infer --out DIR/` has not written a result for each input.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DestinationError {
+pub(crate) enum DestinationError {
     /// A job has written its table, but some of the rows are errors.
     #[error(
         "{out} has {} for this dataset: see the column `error`. The same command tries those inputs \

@@ -244,7 +244,8 @@ fn is_missing_everywhere(job: JobId, nodes: &Nodes) -> bool {
         && answers().any(|access| matches!(access, Some(Access::Unusable(_))))
 }
 
-fn request(job: JobId, listing: &Listing, id: CursorId, cursor: &Cursor) -> ListRequest {
+/// Returns the request for the page of the root or the shard `id` that begins at `cursor`.
+pub(super) fn request(job: JobId, listing: &Listing, id: CursorId, cursor: &Cursor) -> ListRequest {
     let source = listing.source.clone();
     ListRequest {
         job,
@@ -254,6 +255,7 @@ fn request(job: JobId, listing: &Listing, id: CursorId, cursor: &Cursor) -> List
         uploaded: None,
         lost_inputs: None,
         read: None,
+        to_hash: Vec::new(),
     }
 }
 

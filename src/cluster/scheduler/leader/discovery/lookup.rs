@@ -8,7 +8,9 @@ use std::slice::Iter;
 use std::time::Duration;
 
 use dlc_messages::scheduler::writer::{LookupReply, LookupRequest};
-use dlc_types::parts::{CHANGED_INPUT, Identity, IdentityKind, InputState, NamedIdentity, Verdict};
+use dlc_types::parts::{
+    CHANGED_INPUT, Identity, IdentityKind, InputState, NamedIdentity, SAME_IMAGE, Verdict,
+};
 use dlc_types::source::address::redact;
 use dlc_types::source::listing::{ListedFile, ListedPage, scale};
 use dlc_types::{Digest, JobId};
@@ -99,7 +101,7 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
         if !identity.kind.is_member() {
             *identity = identity.with_serial(claimed.start);
         }
-        if let Some(reason) = reason_to_fail(identity, *state, page.outage.as_deref())
+        if let Some(reason) = reason_to_settle(identity, *state, page.outage.as_deref())
             && file.locator.is_ok()
         {
             file.locator = Err(reason.into());
@@ -114,15 +116,16 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
     drop_unchanged_shards(job, root_index, verdicts, page);
 }
 
-/// Returns why an input gets no task, and keeps its earlier result as stale. `outage` is the error
-/// of a store that the page's entries refer to.
-fn reason_to_fail<'a>(
+/// Returns why an input gets no task, and keeps its earlier result. `outage` is the error of a store
+/// that the page's entries refer to.
+fn reason_to_settle<'a>(
     identity: &Identity,
     state: InputState,
     outage: Option<&'a str>,
 ) -> Option<&'a str> {
     let is_examined = identity.content != Identity::UNKNOWN;
     match state {
+        InputState::SameImage => Some(SAME_IMAGE),
         InputState::Conflicting if is_examined => Some(CHANGED_INPUT),
         InputState::Conflicting => Some(outage.unwrap_or("its file is missing or unreadable")),
         // Each task would wait for the store's timeouts, which takes hours for a long list.

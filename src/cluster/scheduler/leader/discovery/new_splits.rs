@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use dlc_messages::scheduler::JobCommand;
-use dlc_messages::scheduler::listing::ReadId;
+use dlc_messages::scheduler::listing::{ListRequest, ReadId};
 use dlc_messages::scheduler::splits::{LoggedSplit, RangeSummary, ReadReply, SplitContent};
 use dlc_messages::scheduler::writer::{LookupReply, LookupRequest};
 use dlc_types::source::kept;
@@ -16,6 +16,8 @@ use dlc_types::source::listing::{
 };
 use dlc_types::{JobId, NodeId, Time};
 
+use super::hashing::Hashing;
+use super::listing::request;
 use super::lookup::{Lookup, apply_verdicts, identities};
 use crate::Retransmitter;
 use crate::leader::context::Context;
@@ -36,6 +38,7 @@ pub(super) struct NewSplit {
     summary: Option<RangeSummary>,
     /// Whether `node` has found the versions of files that a list names.
     has_versions: bool,
+    hashing: Hashing,
     is_proposed: bool,
 }
 
@@ -51,7 +54,16 @@ impl NewSplit {
     /// Describes a `page` of the root that `node` has listed from `cursor`.
     pub(super) fn of_root(node: NodeId, cursor: Cursor, page: ListedPage) -> NewSplit {
         let has_versions = page.files.iter().any(ListedFile::is_versioned_entry);
-        NewSplit { node, cursor, page, read: None, summary: None, has_versions, is_proposed: false }
+        NewSplit {
+            node,
+            cursor,
+            page,
+            read: None,
+            summary: None,
+            has_versions,
+            hashing: Hashing::default(),
+            is_proposed: false,
+        }
     }
 
     /// Describes the range of a shard that `node` has read from `cursor`.
@@ -145,6 +157,18 @@ impl NewSplits {
         }
     }
 
+    /// Returns the node whose digests are awaited, if there is such a node.
+    pub(super) fn hashing_node(&self) -> Option<&NodeId> {
+        self.splits.values().find(|split| split.hashing.is_awaited()).map(|split| &split.node)
+    }
+
+    /// Handles the digests in the `reply` of `node`.
+    pub(super) fn handle_digests(&mut self, node: &NodeId, asked: &ListRequest, reply: ListedPage) {
+        if let Some(split) = self.splits.get_mut(&asked.id).filter(|split| split.node == *node) {
+            split.hashing.handle_reply(asked, reply, &mut split.page);
+        }
+    }
+
     /// Forgets the page that SDFS has refused, so that it is listed again.
     pub(super) fn handle_failed_store(&mut self, now: Time) {
         self.splits.retain(|_, split| !(split.is_proposed && split.is_page()));
@@ -177,6 +201,8 @@ impl NewSplits {
         has_failed: impl Fn(CursorId) -> bool,
     ) {
         let Some(listing) = ctx.job.inputs.listing() else { return };
+        // Another node lists such a page again.
+        self.splits.retain(|_, split| !split.hashing.has_failed(ctx, &split.node));
         self.drop_conflicts(listing);
         let ids = if keeps_order(ctx.job, readers) {
             self.in_order(listing, has_failed)
@@ -256,6 +282,10 @@ impl NewSplits {
         let id = self.lookup.as_ref().map(|(id, _)| *id).or(oldest)?;
         let split = self.splits.get_mut(&id).expect("a lookup ends with its split");
         let number = listing.page_count;
+        if split.hashing.is_awaited() {
+            split.hashing.poll(ctx, &split.node);
+            return None;
+        }
         if listing.source.selection.is_repeated() {
             let writing = job.writing.as_ref()?;
             let first_epoch = writing.first_epoch?;
@@ -268,6 +298,15 @@ impl NewSplits {
             assert_eq!(lookup.page_number(), number, "another page has overtaken the lookup");
             let verdicts = lookup.poll(ctx)?;
             self.lookup = None;
+            split.hashing.begin(
+                request(job.id, listing, id, &split.cursor),
+                &split.page,
+                &verdicts,
+            );
+            if split.hashing.is_awaited() {
+                split.hashing.poll(ctx, &split.node);
+                return None;
+            }
             apply_verdicts(job.id, writing.root_index, &verdicts, &mut split.page);
         }
         split.page.files.truncate(listing.source.selection.room_after(job.total));

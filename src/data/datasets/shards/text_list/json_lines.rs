@@ -52,7 +52,7 @@ impl<'a> Object<'a> {
     }
 }
 
-fn field<'a>(object: Json<'a>, name: &str) -> Option<Json<'a>> {
+pub(super) fn field<'a>(object: Json<'a>, name: &str) -> Option<Json<'a>> {
     object.members().filter(|(key, _)| key == name).last().map(|(_, value)| value)
 }
 

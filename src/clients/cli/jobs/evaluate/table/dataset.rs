@@ -1,17 +1,21 @@
 //! The dataset that gives the rows of a table their true labels.
 
 use dlc_client::ErrorKind;
-use dlc_datasets::{GroundTruth, GroundTruthError};
+use dlc_datasets::{GroundTruth, GroundTruthError, RecordedJob, SavedTable};
 use dlc_evaluation::Thumbnails;
 use dlc_os::progress;
 use dlc_storage::RootError;
 use dlc_types::row::RowImage;
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::RelativePath;
+use dlc_types::source::selection::split_root;
 
 use super::images::DatasetImages;
 use crate::CommandError;
 use crate::error::Failure;
+
+/// The number of rows that show how a table names the images of a dataset.
+const SAMPLE_ROWS: usize = 1_000;
 
 /// The true labels and the images of a dataset.
 pub(crate) struct LabelledDataset {
@@ -22,38 +26,85 @@ pub(crate) struct LabelledDataset {
 }
 
 impl LabelledDataset {
-    /// Lists the dataset `name`, whose images or addresses are in `column`.
+    /// Lists the dataset `name`, whose images or addresses are in `column`, for the rows of `table`.
     ///
     /// # Errors
-    /// The dataset is missing or unreadable.
-    pub(crate) fn list(name: &str, column: Option<&str>) -> Result<LabelledDataset, CommandError> {
-        Ok(LabelledDataset::of_images(name, DatasetImages::open(name, column)?)?)
-    }
-
-    /// Like [`LabelledDataset::list`], but returns `None` if the files cannot be listed, as below a
-    /// missing mount. An unusable `labels.csv` is still an error.
-    pub(crate) fn list_if_readable(
+    /// The dataset or the table is missing or unreadable.
+    pub(crate) fn list(
         name: &str,
         column: Option<&str>,
+        table: &SavedTable,
+        job: &RecordedJob,
+    ) -> Result<LabelledDataset, CommandError> {
+        let images = DatasetImages::open(name, column)?;
+        let truth = list_truth(name, &images)?;
+        LabelledDataset::new(name, truth, images, table, job)
+    }
+
+    /// Lists the dataset from which `table` was computed, whose true labels the user may have
+    /// corrected since. Returns `None` if the labels that the table records must count, as below a
+    /// missing mount.
+    ///
+    /// # Errors
+    /// The table is unreadable, or the dataset's `labels.csv` is unusable.
+    pub(crate) fn list_own(
+        table: &SavedTable,
+        job: &RecordedJob,
     ) -> Result<Option<LabelledDataset>, CommandError> {
-        let Ok(images) = DatasetImages::open(name, column) else { return Ok(None) };
-        match LabelledDataset::of_images(name, images) {
-            Err(
-                error @ UnreadableDataset {
-                    cause: GroundTruthError::Root(RootError::Dataset(_)),
-                    ..
-                },
-            ) => Err(error.into()),
-            listed => Ok(listed.ok()),
+        if let Some(name) = job.lasting_dataset()
+            && job.column.is_none()
+            && !job.is_appending
+            && SavedTable::has_embeddings(name)
+        {
+            // The table has the labels of these embeddings, and thus their names.
+            let Ok(embeddings) = SavedTable::open(name) else { return Ok(None) };
+            let Ok(job) = embeddings.recorded_job() else { return Ok(None) };
+            return LabelledDataset::list_recorded(&embeddings, &job);
+        }
+        LabelledDataset::list_recorded(table, job)
+    }
+
+    fn list_recorded(
+        table: &SavedTable,
+        job: &RecordedJob,
+    ) -> Result<Option<LabelledDataset>, CommandError> {
+        // With `--append`, the dataset may have only the newest images.
+        let Some(name) = job.lasting_dataset().filter(|_| !job.is_appending) else {
+            return Ok(None);
+        };
+        let Ok(images) = DatasetImages::open(name, job.column.as_deref()) else { return Ok(None) };
+        // Listing shards means reading them, with all their images.
+        if table.has_shards_of(images.source())? {
+            return Ok(None);
+        }
+        match list_truth(name, &images) {
+            Ok(truth) if truth.labelled() > 0 => {
+                LabelledDataset::new(name, truth, images, table, job).map(Some)
+            }
+            Err(error) if matches!(error.cause, GroundTruthError::Root(RootError::Dataset(_))) => {
+                Err(error.into())
+            }
+            Ok(_) | Err(_) => Ok(None),
         }
     }
 
-    fn of_images(name: &str, images: DatasetImages) -> Result<LabelledDataset, UnreadableDataset> {
-        let bar = progress::files(0, "listing the dataset");
-        bar.unset_length();
-        let truth = GroundTruth::list(images.source().clone(), |inputs| bar.set_position(inputs))
-            .map_err(|cause| UnreadableDataset { name: name.into(), cause })?;
-        let images = images.with_selection(truth.selection().clone());
+    fn new(
+        name: &str,
+        truth: GroundTruth,
+        images: DatasetImages,
+        table: &SavedTable,
+        job: &RecordedJob,
+    ) -> Result<LabelledDataset, CommandError> {
+        let root = job.lasting_dataset().and_then(split_root).map(|(root, _)| root);
+        let truth = truth.prepare_for(&table.sample_names(SAMPLE_ROWS)?, root.as_deref());
+        let mut images = images.with_selection(truth.selection().clone());
+        // Only the table's own dataset finds the images by the names of such rows.
+        if !truth.has_names_of_rows()
+            && let Some(own) = job.lasting_dataset()
+            && let Ok(own) = DatasetImages::open(own, job.column.as_deref())
+        {
+            images = own;
+        }
         Ok(LabelledDataset { name: name.into(), truth, images })
     }
 
@@ -82,6 +133,13 @@ impl LabelledDataset {
         let file = self.truth.newest_file()?;
         (file.stamp.revision > time_ms).then_some(&file.path)
     }
+}
+
+fn list_truth(name: &str, images: &DatasetImages) -> Result<GroundTruth, UnreadableDataset> {
+    let bar = progress::files(0, "listing the dataset");
+    bar.unset_length();
+    GroundTruth::list(images.source().clone(), |inputs| bar.set_position(inputs))
+        .map_err(|cause| UnreadableDataset { name: name.into(), cause })
 }
 
 impl Thumbnails for LabelledDataset {

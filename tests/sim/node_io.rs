@@ -19,8 +19,8 @@ use dlc_transport::push::Targets;
 use dlc_types::encoding::stored::Stored as _;
 use dlc_types::input_result::{InputFailure, InputResult};
 use dlc_types::metrics::accuracy::Accuracy;
-use dlc_types::parts::ShortDigest;
 use dlc_types::outcome::{Outcome, RowBytes};
+use dlc_types::parts::ShortDigest;
 use dlc_types::source::listing::{ListedFile, Locator};
 use dlc_types::{Blob, BlobId, Digest, FileName, JobId, LocatedBlob, NodeId, Time, UploadedFile};
 

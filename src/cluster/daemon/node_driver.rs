@@ -377,7 +377,9 @@ impl NodeDriver {
             Output::Download(order) => {
                 self.source_commands.push_back(SourceCommand::Download(order))
             }
-            Output::List(request) => self.source_commands.push_back(SourceCommand::List(request)),
+            Output::List(request) => {
+                self.source_commands.push_back(SourceCommand::List(request.into()))
+            }
             Output::Write(orders) => self.failures.extend(self.outputs.writers.send(*orders)),
             Output::WritePart { order, rows } => {
                 self.failures.extend(self.outputs.parts.start(*order, rows))

@@ -204,11 +204,11 @@ impl SavedTable {
                 }
             }
         }
-        let has_members = !recorded.is_empty();
-        let detected = source.clone().detect_format().ok().filter(|_| has_members);
-        let Some(shards) = detected.and_then(|source| source.files().ok()) else {
+        if recorded.is_empty() {
             return Ok(false);
-        };
+        }
+        let Ok(source) = source.clone().detect_format() else { return Ok(false) };
+        let Ok(shards) = source.files() else { return Ok(false) };
         for shard in shards.flatten() {
             let Identity { key, revision, .. } = Identity::of_shard(&shard.path.0, shard.stamp);
             recorded.remove(&(key, revision));

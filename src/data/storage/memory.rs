@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dlc_types::source::listing::{ChangeTime, ByteRange, FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{ByteRange, ChangeTime, FilePart, FileStamp, RelativePath};
 
 use crate::error::{FileError, RootError, SourceError};
 use crate::glob::Glob;
@@ -42,7 +42,7 @@ impl Store for MemoryFile {
         _: Option<Glob>,
     ) -> Result<Entries, RootError> {
         let stamp = FileStamp { bytes: self.content.len() as u64, revision: 0 };
-let kind = EntryKind::File(stamp, ChangeTime::default());
+        let kind = EntryKind::File(stamp, ChangeTime::default());
         let entry = after.is_none().then(|| Ok(Entry { path: self.name.clone(), kind }));
         Ok(Box::new(entry.into_iter()))
     }

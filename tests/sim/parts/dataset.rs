@@ -12,8 +12,8 @@ use dlc_types::outcome::Outcome;
 use dlc_types::parts::{Identity, IdentityKind, NamedIdentity, ShortDigest};
 use dlc_types::row::Row;
 use dlc_types::source::listing::{
-    ChangeTime, Cursor, CursorId, FilePart, FileStamp, Findings, ListedFile, ListedPage, Locator, RelativePath,
-    Survey,
+    ChangeTime, Cursor, CursorId, FilePart, FileStamp, Findings, ListedFile, ListedPage, Locator,
+    RelativePath, Survey,
 };
 use dlc_types::source::selection::Selection;
 
@@ -319,7 +319,8 @@ impl Night {
         };
         let file = ListedFile { truth, ..ListedFile::new(name.clone(), locator) };
         let identity = match self.shape() {
-            Shape::Files => Identity::of_file(name.as_bytes(), &revision, file.truth.as_deref()).changed_at(change_time),
+            Shape::Files => Identity::of_file(name.as_bytes(), &revision, file.truth.as_deref())
+                .changed_at(change_time),
             Shape::List => {
                 let stamp = is_examined.then_some(FileStamp { bytes: 0, revision });
                 file.entry_identity(&name).stamped(stamp).changed_at(change_time)

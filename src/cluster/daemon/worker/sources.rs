@@ -39,7 +39,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) enum SourceCommand {
     Check { job: JobId, source: listing::Source },
-    List(ListRequest),
+    List(Box<ListRequest>),
     Download(DownloadOrder),
 }
 
@@ -383,7 +383,7 @@ impl SourcesThread {
             }
             Some(SourceCommand::List(request)) => self
                 .list(directory, &request)
-                .map(|listed| NodeEvent::Listed { request, listed: Some(listed.into()) }),
+                .map(|listed| NodeEvent::Listed { request: *request, listed: Some(listed.into()) }),
             Some(SourceCommand::Download(_)) | None => return,
         };
         match event {
@@ -428,7 +428,7 @@ impl SourcesThread {
             }
             Some(SourceCommand::List(request)) => {
                 self.send(self.sources.record_fault(request.job, fault));
-                self.send(NodeEvent::Listed { request, listed: None });
+                self.send(NodeEvent::Listed { request: *request, listed: None });
             }
             Some(SourceCommand::Download(_)) | None => {}
         }

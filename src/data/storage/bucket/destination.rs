@@ -34,7 +34,7 @@ impl BucketDestination {
     fn describe(&self, object: ListedObject) -> Option<StoredFile> {
         let name = object.key.strip_prefix(&self.0.key("")).filter(|name| !name.is_empty())?;
         let change_time = ChangeTime::default();
-Some(StoredFile { name: name.into(), bytes: Some(object.bytes), change_time })
+        Some(StoredFile { name: name.into(), bytes: Some(object.bytes), change_time })
     }
 }
 

@@ -41,7 +41,7 @@ impl Prefix {
             for ((_, file), reply) in batch.iter().zip(replies) {
                 if let Ok((bytes, etag)) = reply {
                     let found = (stamp(bytes, &etag), ChangeTime::default());
-stamps.found.insert((*file).clone(), found);
+                    stamps.found.insert((*file).clone(), found);
                 }
             }
         }
@@ -81,7 +81,7 @@ stamps.found.insert((*file).clone(), found);
             for object in page.objects {
                 if let Some(file) = unknown.remove(&object.key) {
                     let found = (stamp(object.bytes, &object.etag), ChangeTime::default());
-stamps.found.insert(file.clone(), found);
+                    stamps.found.insert(file.clone(), found);
                 }
             }
         }

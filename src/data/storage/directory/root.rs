@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_os::progress;
 use dlc_os::progress::WatchGuard;
-use dlc_types::source::listing::{ChangeTime, ByteRange, FilePart, FileStamp, RelativePath};
+use dlc_types::source::listing::{ByteRange, ChangeTime, FilePart, FileStamp, RelativePath};
 use rustix::fs::{CWD, Dir, FileType, OFlags, Stat};
 use rustix::io::Errno;
 
@@ -20,7 +20,7 @@ use super::fresh::{self, Status};
 use super::open;
 use crate::error::{FileError, RootError, SourceError};
 use crate::progress::record_progress;
-use crate::store::{RootId, Store as _};
+use crate::store::RootId;
 
 /// A read is split into parts of this size, each of which counts as progress, so that a long read
 /// is not mistaken for a hung mount.

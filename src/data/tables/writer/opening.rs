@@ -80,9 +80,12 @@ impl Opening {
                 let Contents { parts, superseded, .. } = std::mem::take(contents);
                 *self = Opening::Loading { parts: IndexReader::new(parts), superseded, unchecked };
             }
-            Opening::Loading { parts, unchecked, .. } if parts.is_done() && !unchecked.is_empty() => {
+            Opening::Loading { parts, unchecked, .. }
+                if parts.is_done() && !unchecked.is_empty() =>
+            {
                 let batches = editor.batches.limit(DECODED_PARTS_MAX);
-                batches.run(unchecked, &mut Vec::new(), |name| editor.read_part(*name).map(drop))?;
+                batches
+                    .run(unchecked, &mut Vec::new(), |name| editor.read_part(*name).map(drop))?;
             }
             // A superseded file is deleted only now, because it may be the only intact version.
             Opening::Loading { parts, superseded, .. } if parts.is_done() => {

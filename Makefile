@@ -222,7 +222,7 @@ test-platforms: dist data #: installs and tests against Slurm, Compose, Kubernet
 # `ip`, `tc` and `nft` are there.
 bench-scale bench-membership: export PATH := $(PATH):/usr/sbin:/sbin
 
-bench-jobs: build models data #: accuracy, feeding, fairness and repeated runs; PARTS= (accuracy stages feed also large-node fairness shards embeddings lease-holder rerun many-rows many-parts table-rows throttling), NODES=, ROUNDS=, ROWS=
+bench-jobs: build models data #: accuracy, feeding, fairness and repeated runs; PARTS= (accuracy stages feed also large-node fairness shards embeddings duplicates lease-holder rerun many-rows many-parts table-rows throttling), NODES=, ROUNDS=, ROWS=
 	@$(WITH_MINIO) $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
 bench-peers: build data #: dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls prompts engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=

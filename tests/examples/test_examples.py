@@ -163,7 +163,7 @@ def test_the_duplicates_in_a_bucket(store, sample):
 
     subprocess.run(["dlc", "duplicates", "embeddings/", "-o", "copies.parquet"], check=True)
 
-    rows = pq.read_table("copies.parquet").to_pylist()
+    rows = pyarrow.parquet.read_table("copies.parquet").to_pylist()
     pairs = {frozenset([row["file"], row["nearest"]]) for row in rows if not row["keep"]}
     assert pairs == {frozenset([name, f"{name}.copy.jpg"]) for name in originals}
 

@@ -120,6 +120,14 @@ def test_detection(page, introducer):
     page.run()
 
 
+def test_duplicates(page):
+    original = min(Path("photos").rglob("*.jpg"))
+    PIL.Image.open(original).save("photos/a-recompressed-copy-with-a-long-name.jpg", quality=70)
+    page.run()
+    copies = pandas.read_csv("duplicates.csv").query("not keep")
+    assert list(copies["nearest"]) == [str(original.relative_to("photos"))]
+
+
 def test_embeddings(page):
     page.run()
     page.run_python()

@@ -62,6 +62,12 @@ class Dataset:
         self.has_stray_file = False
         # Whether the command names the directory that contains the dataset.
         self.is_nested = False
+        # Which modification times the image files get: see `restore_with_times`.
+        self.times = "own"
+
+    def restore_with_times(self, times):
+        """Each run gets a new copy. Its times follow the content, are "new", or are all "equal"."""
+        self.times = times
 
     def add(self, record):
         self.records = [*self.records, record]
@@ -170,13 +176,6 @@ class Dataset:
         is_parquet = self.has_shards and self.extension == ".parquet"
         return is_parquet and all(record.image == UNREADABLE for record in records)
 
-    def labels_of_readable_files(self):
-        """Returns the true label of each readable image of a directory."""
-        records = [] if self.extension else self.records
-        labels = {f"{record.group}/{record.name}.png": record.tag for record in records}
-        readable = {row.file for row in self.inputs() if row.image != UNREADABLE}
-        return {file: label for file, label in labels.items() if file in readable}
-
     def shards(self):
         """Returns the content of each shard that exists."""
         groups = [group for group in GROUPS if self.has_shards and self._exists(group)]
@@ -195,6 +194,9 @@ class Dataset:
         if not self.has_shards:
             for row in self.inputs():
                 _write(row.file, _encode(row.image))
+                # `--append` compares only sizes and times.
+                if self.times != "own" and not append and row.image != UNREADABLE:
+                    os.utime(ROOT / row.file, None if self.times == "new" else (0, 0))
         if not self.extension:
             for group in self.intact:
                 (ROOT / group).mkdir()

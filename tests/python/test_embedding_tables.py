@@ -106,7 +106,7 @@ def test_the_labels_cannot_replace_their_table_and_a_damaged_part_gives_none():
         assert "would change the table" in run(f"infer probe {options}", 1)
     assert "would change the table" in run("search table/ cat --report table/hits.html", 1)
     assert "true labels" in run("infer probe table -o pets/labels.csv", 2)
-    assert "single file" in run("infer probe table -o rows/", 2)
+    assert "computed with" in run("infer probe table -o table/", 1)
     assert "--metadata does not apply" in run("infer probe table -o rows.csv --metadata", 2)
 
     shutil.copy("pets/red/00.png", "pets/red/copy.png")

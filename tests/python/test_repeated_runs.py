@@ -44,6 +44,7 @@ changes = st.one_of(
     st.tuples(st.sampled_from(["repair", "reverse"])),
     st.tuples(st.sampled_from(["fill", "reuse_paths"]), groups),
     st.tuples(st.just("empty"), groups),
+    st.tuples(st.just("restore_with_times"), st.sampled_from(["own", "new", "equal"])),
     st.tuples(st.sampled_from(["toggle_stray_file", "toggle_nesting", "rename_all"])),
 )
 
@@ -149,8 +150,6 @@ class Nights(stateful.RuleBasedStateMachine):
         self.possible_results = None
         # With `--append`: the content from which the results of each shard were computed.
         self.computed_shards = {}
-        # The true labels that each file's result may have. The table's columns lack them.
-        self.labels = {}
 
     @stateful.initialize(
         first=st.lists(records, min_size=4, max_size=9),
@@ -230,8 +229,6 @@ class Nights(stateful.RuleBasedStateMachine):
         self.interrupted = []
         self.possible_results = None
         self.record_computed_shards()
-        for file, label in self.dataset.labels_of_readable_files().items():
-            self.labels[file] = {label}
         for name in ["stale", "vanished", "removed", "changed", "prune_refusal"]:
             self.runs[name] += bool(counts[name])
 
@@ -286,8 +283,6 @@ class Nights(stateful.RuleBasedStateMachine):
         else:
             self.interrupted = [before, completed]
         self.record_computed_shards()
-        for file, label in self.dataset.labels_of_readable_files().items():
-            self.labels.setdefault(file, set()).add(label)
 
     def check_nothing_is_lost(self, tables):
         """Checks a run that has not completed, and has left a state between the `tables`."""
@@ -366,17 +361,18 @@ class Nights(stateful.RuleBasedStateMachine):
         if self.dataset.has_shards:
             return
         inputs = self.dataset.inputs()
-        new = (results(self.rows()) - results(before)).total()
+        # A new true label, kept value or time of a file costs no inference. With `--append`, a new
+        # kept value adds a row.
+        fields = (lambda row: row) if self.append else (lambda row: (row.file, row.image))
+        now, earlier = (Counter(map(fields, results(rows).elements())) for rows in (self.rows(), before))
         # Only an image that was undecodable before may keep its error row without a task.
         spared = (errors(before) & errors(inputs)).total()
-        labels = self.dataset.labels_of_readable_files()
-        relabelled = [file for file in labels if self.labels.get(file) != {labels[file]}]
         # An entry with a new kept value may take the row of another occurrence in a later list.
         occurrences = files(inputs)
         repeated = [row for row in inputs if occurrences[row.file] > 1]
         has_new_entry = bool(results(inputs) - results(before))
-        optional = 0 if self.append else len(relabelled) + len(repeated) * has_new_entry
-        required = new + counts["errors"]
+        optional = 0 if self.append else len(repeated) * has_new_entry
+        required = (now - earlier).total() + counts["errors"]
         assert required - spared <= counts["computed"] <= required + optional
 
 

@@ -308,7 +308,8 @@ enum TableError {
     )]
     OtherModel { table: String, recorded: String, named: String },
     #[error(
-        "{table} has an embedding of {actual} values, but its model gives {expected}: compute it again"
+        "{table} has an embedding of {actual} values, but its model gives {expected}: name the \
+         right model with --model, or compute the table again"
     )]
     Length { table: String, actual: usize, expected: usize },
 }

@@ -10,6 +10,7 @@
 //! - `fairness`: the rates of two concurrent jobs;
 //! - `shards`: tar shards in MinIO, compared with their images in a directory;
 //! - `embeddings`: a search and five labels for a million embeddings, compared with NumPy;
+//! - `duplicates`: the duplicates among a million embeddings, compared with faiss;
 //! - `lease-holder`: the CPU time that the holder of a table lease needs per embedding;
 //! - `rerun`: the same command again over a million inputs, with 1 % new ones;
 //! - `many-rows`: the memory of a job over 20 million rows of shards, and of its second run;
@@ -50,6 +51,7 @@ fn main() -> ExitCode {
         ("fairness", fairness::measure),
         ("shards", shards::measure),
         ("embeddings", embeddings::measure),
+        ("duplicates", embeddings::measure_duplicates),
         ("lease-holder", lease_holder::measure),
         ("rerun", reruns::measure_rerun),
         ("many-rows", reruns::measure_many_rows),

@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 
 use dlc_client::registry::linear_probes::Backbone;
-use dlc_client::{Client, ErrorKind};
+use dlc_client::{Client, ErrorKind, registry};
 use dlc_datasets::{LOST_LABELS, Match};
 use dlc_evaluation::linear_probe::{Example, Validation};
 use dlc_evaluation::report::render_probe;
+use dlc_model::postprocess::embedding;
 use dlc_model::vector::normalize;
 use dlc_os::terminal::{counted, notice};
 use dlc_rows::EmbeddingRow;
 use dlc_types::ModelName;
+use dlc_types::job::OutputSpec;
 use dlc_types::source::address::redact;
 
 use super::report_images::ReportImages;
-use super::{EmbeddingTable, Versions};
+use super::{EmbeddingTable, TableError, Versions};
 use crate::CommandError;
 use crate::error::Failure;
 use crate::jobs::evaluate::LabelledDataset;
@@ -24,12 +26,14 @@ impl EmbeddingTable {
     /// model's preprocessing, so that it gives the same rows on the table and on images.
     ///
     /// # Errors
-    /// The model, which the user may have given as `model`, is missing or does not fit the table.
+    /// The model, which the user may have given as `model`, is missing, or does not fit the table
+    /// and the `length` of its embeddings.
     pub(crate) fn backbone(
         &self,
         client: &mut Client,
         name: &ModelName,
         model: Option<&str>,
+        length: usize,
     ) -> Result<Backbone, CommandError> {
         if self.model.recorded().name() == name.as_str() {
             return Err(ExamplesError::OwnTable(self.name.clone(), name.clone()).into());
@@ -37,6 +41,13 @@ impl EmbeddingTable {
         let found = self.find_model(client, model)?;
         if !self.model.fits(client, &found)? {
             return Err(ExamplesError::OtherOutput(self.name.clone()).into());
+        }
+        let manifest = registry::read_manifest(client, &found)?;
+        if let Some(expected) = embedding::declared_length(&OutputSpec::embedding(), &manifest)
+            && expected as usize != length
+        {
+            let table = self.name.clone();
+            return Err(TableError::Length { table, actual: length, expected: expected as usize }.into());
         }
         Ok(Backbone::new(client, name, found)?)
     }

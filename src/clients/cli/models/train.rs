@@ -124,7 +124,8 @@ fn train_on_table(
     let images =
         table.read_examples(dataset.as_ref().or(own.as_ref()), &mut expected, &mut versions)?;
     let examples = Examples::new(table_name, images, &expected)?;
-    let backbone = table.backbone(client, name, options.model.as_deref())?;
+    let length = examples.images[0].embedding.len();
+    let backbone = table.backbone(client, name, options.model.as_deref(), length)?;
     if is_taken(client, name)? {
         confirm_replacement(name, caller.prompt)?;
     }

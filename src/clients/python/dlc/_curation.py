@@ -1,4 +1,4 @@
-"""Finds the duplicates in a table of embeddings, and trains a classifier on it."""
+"""Finds the duplicates in a table of embeddings, and trains and applies a classifier on it."""
 
 from __future__ import annotations
 
@@ -7,12 +7,36 @@ from typing import TYPE_CHECKING, Any
 
 from . import _command, _temporary
 from ._evaluate import table_argument
-from ._options import model_argument, path_arguments
+from ._options import Options, model_argument, path_arguments
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
     from ._cluster import PathLike
+
+_EMBEDDING_COLUMNS = {"file", "error", "embedding"}
+
+
+def save_if_labelled(model: str, inputs: Any, options: Options, scratch: Path) -> Any:
+    """Returns the `inputs` of `infer`, or the path of a copy if `model` labels their embeddings.
+
+    For any other model, a table of embeddings is a list of images.
+    """
+    columns = getattr(inputs, "column_names", None) or getattr(inputs, "columns", ())
+    names = {name for name in columns if isinstance(name, str)}
+    if not names >= _EMBEDDING_COLUMNS or options.get("column"):
+        return inputs
+    if options.get("labels") is None and "table_model" not in options and not _is_trained(model):
+        return inputs
+    return table_argument(inputs, scratch)
+
+
+def _is_trained(model: str) -> bool:
+    """Returns whether `train` has made the model of this name."""
+    listed = _command.run(["models"], progress=False)
+    entries = [*listed["models"], *listed.get("available", [])]
+    origins = [entry.get("source") or entry["status"] for entry in entries if entry["name"] == model]
+    return any(origin.startswith("trained") for origin in origins)
 
 
 def duplicates(
@@ -23,6 +47,7 @@ def duplicates(
     report: PathLike | None = None,
     dataset: PathLike | None = None,
     column: str | None = None,
+    model: PathLike | None = None,
     progress: bool | None = None,
 ) -> pa.Table:
     """Groups the images that show the same picture. It needs no cluster, and deletes nothing.
@@ -34,6 +59,7 @@ def duplicates(
         against: Another table, such as a test set. Only its images then count as originals.
         report: Where to write an HTML page with the groups and the outliers.
         dataset, column: The inputs of `infer`, for the report. A directory records its own.
+        model: The table's model, if pandas or DuckDB has dropped its record.
         progress: As for `infer`.
 
     Returns:
@@ -48,6 +74,7 @@ def duplicates(
     options = path_arguments(report=report, dataset=dataset)
     options += [] if threshold is None else [f"--threshold={threshold}"]
     options += [] if column is None else [f"--column={column}"]
+    options += [] if model is None else [f"--model={model_argument(model)}"]
     with _temporary.directory() as directory:
         scratch = Path(directory)
         if against is not None:

@@ -19,7 +19,8 @@ from ._cluster import (
     read_batches,
     read_table,
 )
-from ._errors import DlcError
+from ._curation import save_if_labelled
+from ._errors import DlcError, InvalidInputError
 from ._options import Options, model_argument, path_arguments
 from ._summary import Summary, summarize
 
@@ -76,7 +77,7 @@ def infer(
             encoded images, Pillow images or arrays of pixels, or a column of them in an Arrow,
             pandas or Polars table or a Hugging Face `Dataset`. Their rows keep the order of the
             inputs, and a cell that cannot be used gets an error row. With `labels`, or a model from
-            `dlc train`, `inputs` may be the path of a table of that model's embeddings.
+            `dlc train`, `inputs` may be a table of that model's embeddings, or its path.
         out: A `.parquet`, `.csv` or `.jsonl` file for the rows. Or a directory or an `s3://`
             prefix for Parquet files, in which case only the inputs that it lacks are computed.
             With `out`, the result is a `Summary`.
@@ -99,7 +100,12 @@ def infer(
     extra = [] if out is None else [out_argument(out)]
     with _temporary.directory() as directory:
         scratch = Path(directory)
-        dataset = _inputs.prepare(inputs, options, scratch, returns_rows=out is None)
+        source = save_if_labelled(model_name, inputs, options, scratch)
+        if source is not inputs and out is not None and not names_file(out):
+            raise InvalidInputError(
+                "a directory as `out` follows a table of embeddings on disk: pass that table's path"
+            )
+        dataset = _inputs.prepare(source, options, scratch, returns_rows=out is None)
         extra += path_arguments(report=report)
         if out is None:
             with _rows_file(model_name, dataset, extra, scratch, progress) as file:
@@ -128,7 +134,8 @@ def infer_batches(
     check_rows(rows)
     with _temporary.directory() as directory:
         scratch = Path(directory)
-        dataset = _inputs.prepare(inputs, options, scratch, returns_rows=True)
+        source = save_if_labelled(model_name, inputs, options, scratch)
+        dataset = _inputs.prepare(source, options, scratch, returns_rows=True)
         with _rows_file(model_name, dataset, [], scratch, progress) as file:
             offset = 0
             for batch in read_batches(file, rows):

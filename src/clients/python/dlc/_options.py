@@ -58,6 +58,8 @@ class Options(RowOptions, total=False):
     column: str
     # Columns of a table, or members of tar shards, to copy into the rows.
     keep: str | Sequence[str]
+    # The model that has computed a table of embeddings, if pandas or DuckDB has dropped its record.
+    table_model: str | os.PathLike[str]
     # Without a cluster: prefixes of URLs that a list may name, even at a private address.
     share: str | Sequence[str]
     # With a directory as `out`: remove the results of vanished inputs, in this call only.
@@ -128,6 +130,8 @@ def to_arguments(options: Mapping[str, Any], scratch: Path) -> list[str]:
             arguments.append(flag)
         elif name == "each_box":
             arguments.append(f"{flag}={model_argument(value)}")
+        elif name == "table_model":
+            arguments.append(f"--model={model_argument(value)}")
         elif name == "labels":
             arguments.append(f"--labels={_labels_argument(value, scratch)}")
         elif name == "prompt_file":

@@ -40,7 +40,7 @@ def search(
         top: The number of rows to return.
         report: Where to write an HTML page with the images of those rows.
         dataset, column: The inputs of `infer`, for the report. A directory records its own.
-        model: The table's model, if it has moved.
+        model: The table's model, if it has moved or the table has lost its record.
         progress: As for `infer`.
 
     Returns:

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from conftest import COLORS
 from PIL import Image
@@ -95,8 +96,25 @@ def test_the_command_needs_a_threshold_and_a_current_table_and_shows_its_groups(
     assert summary == {"rows": 12, "groups": 3, "duplicates": 9, "threshold": 0.999}
     assert Path("page.html").read_text().count("data:image/jpeg") == 12
     shutil.move("photos/00.png", "photos/moved.png")
+    assert "last copy" in run("duplicates table/ -o rows.csv --threshold 0.999", 1)
     run(f"infer {EMBEDDER} photos -o table/")
     assert "--prune" in run("duplicates table/ -o rows.csv --threshold 0.999", 1)
+
+
+def test_an_image_that_a_list_repeats_is_no_duplicate_of_itself() -> None:
+    Path("list.txt").write_text("photos/00.png\nphotos/01.png\nphotos/00.png\n")
+    run(f"infer {EMBEDDER} list.txt -o table/")
+    assert dlc.duplicates("table/", threshold=0.999)["keep"].to_pylist() == [True, True]
+
+
+def test_the_labels_of_a_changed_parquet_shard_are_not_matched_by_position() -> None:
+    images = [Path(f"photos/{number:02}.png").read_bytes() for number in range(12)]
+    shard = pa.table({"image": images, "label": COLORS * 4})
+    pq.write_table(shard, "shard.parquet")
+    run("infer colors.onnx shard.parquet -o table/")
+    assert run("evaluate table/")["accuracy"] == 1
+    pq.write_table(shard[1:], "shard.parquet")
+    assert "other rows" in run("evaluate table/", 1)
 
 
 def test_a_table_is_trained_with_the_labels_that_its_dataset_has_today() -> None:

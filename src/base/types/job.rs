@@ -46,7 +46,8 @@ pub struct JobSpec {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The maximum number of inputs, counted in the order of the files and of the records in each.
     pub limit: Option<NonZero<u64>>,
-    /// Whether the job was [migrated](crate::migrations) from a layout whose listing cannot continue.
+    /// Whether the job was [migrated](crate::migrations) from a layout whose listing cannot
+    /// continue.
     #[serde(deserialize_with = "converted::<3, IsMigratedV2, _, _>")]
     pub is_migrated: bool,
     /// What the job's parts record about its first model. It is `None` if the client could not read

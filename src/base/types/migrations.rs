@@ -1,4 +1,5 @@
-//! The layouts in which earlier releases have stored the types of this crate, and their conversions.
+//! The layouts in which earlier releases have stored the types of this crate, and their
+//! conversions.
 //!
 //! A name ends with the last version that had the layout, and version N is that of release 0.N.
 //! Bincode writes the fields of a struct one after another, so a type here may also stand for a
@@ -283,8 +284,8 @@ impl From<ListedIdentityV5> for Option<Identity> {
     }
 }
 
-/// Returns whether `digest` is that of this `page`, as the release that has begun its job has stored
-/// it. Only the jobs from version 3 on are resumed.
+/// Returns whether `digest` is that of this `page`, as the release that has begun its job has
+/// stored it. Only the jobs from version 3 on are resumed.
 pub fn is_digest_of_page(page: &Vec<ListedFile>, digest: Digest) -> bool {
     let is_digest_in = |version: u8| {
         let mut files = Vec::new();

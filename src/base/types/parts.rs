@@ -139,7 +139,8 @@ pub struct Opened {
     pub root_index: u64,
     /// The scale with which the table was begun.
     pub default_scale: DefaultScale,
-    /// Whether the table has the columns of [`has_sent_size`](crate::job::OutputSpec::has_sent_size).
+    /// Whether the table has the columns of
+    /// [`has_sent_size`](crate::job::OutputSpec::has_sent_size).
     pub has_sent_size: bool,
 }
 

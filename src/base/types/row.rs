@@ -80,7 +80,7 @@ impl RowImage {
     }
 
     /// Returns whether a table has recorded the image's version.
-    pub fn is_of_table(&self) -> bool {
+    pub fn is_versioned(&self) -> bool {
         self.version.is_some()
     }
 

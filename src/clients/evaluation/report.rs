@@ -15,7 +15,8 @@ use dlc_types::model::OutputKind;
 
 pub use self::boxes::render_comparison;
 pub use self::duplicates::{
-    GROUPS_SHOWN_MAX, MEMBERS_SHOWN_MAX, OUTLIERS_SHOWN, ShownGroup, render_duplicates,
+    GROUPS_SHOWN_MAX, MEMBERS_SHOWN_MAX, NEAR_PAIRS_SHOWN, OUTLIERS_SHOWN, ShownGroup,
+    render_duplicates,
 };
 pub use self::gallery::render_gallery;
 pub use self::hits::{Hit, render_hits};

@@ -1,8 +1,9 @@
-//! The log entries and the results of earlier releases. [`dlc_types::migrations`] explains the names.
+//! The log entries and the results of earlier releases. [`dlc_types::migrations`] explains the
+//! names.
 //!
-//! Up to release 0.2, the coordinator has buffered large rows, and has stored all rows in SDFS files
-//! called *segments*. An entry that commits a segment has the layout and the effect of one that
-//! commits a part.
+//! Up to release 0.2, the coordinator has buffered large rows, and has stored all rows in SDFS
+//! files called *segments*. An entry that commits a segment has the layout and the effect of one
+//! that commits a part.
 
 use std::ops::Range;
 

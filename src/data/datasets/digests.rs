@@ -4,6 +4,7 @@ use dlc_image::FILE_BYTES_MAX;
 use dlc_image::convert::UNCONVERTED_BYTES_MAX;
 use dlc_storage::{RootError, Shares, SourceError, in_parallel};
 use dlc_types::parts::ShortDigest;
+use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::{FilePart, Locator};
 use parking_lot::Mutex;
 
@@ -25,7 +26,13 @@ pub fn hash_files(
     let large_file = Mutex::new(());
     let hash = |(locator, version): &(Locator, Option<u64>)| {
         // Large files are read one at a time, to bound memory use.
-        let _turn = (locator.bytes() > Some(FILE_BYTES_MAX)).then(|| large_file.lock());
+        let bytes = match locator {
+            Locator::Address(path) if !is_in_bucket(path) => {
+                shares.stamp_address(path).ok().map(|stamp| stamp.bytes)
+            }
+            _ => locator.bytes(),
+        };
+        let _turn = (bytes > Some(FILE_BYTES_MAX)).then(|| large_file.lock());
         let content = match locator {
             Locator::Bytes(FilePart { path, stamp, .. }) => {
                 match source.store().read_version(path, *stamp, UNCONVERTED_BYTES_MAX) {

@@ -70,6 +70,7 @@ pub struct GroundTruth {
     root: String,
     /// The directory to which the names of rows are relative, if rows are matched by address.
     root_of_rows: Option<String>,
+    has_rows: bool,
 }
 
 impl GroundTruth {
@@ -110,8 +111,8 @@ impl GroundTruth {
         Ok(GroundTruth { selection: source.selection, ..truth })
     }
 
-    /// Prepares to match the rows of a table, of which `names` are a sample. `root` is the directory
-    /// from which the table was computed, if that is known.
+    /// Prepares to match the rows of a table, of which `names` are a sample. `root` is the
+    /// directory from which the table was computed, if that is known.
     ///
     /// A list may spell the paths of the same images differently. So rows are matched by the
     /// addresses of their images if more of the sample match that way than by their names.
@@ -121,13 +122,20 @@ impl GroundTruth {
         let addresses = HashSet::<_>::from_iter(names.iter().map(|name| address_key(root, name)));
         let by_name = self.inputs.iter().filter(|input| keys.contains(&input.key));
         let by_address = self.inputs.iter().filter(|input| addresses.contains(&input.address));
-        if by_address.count() > by_name.count() {
+        let [by_name, by_address] = [by_name.count(), by_address.count()];
+        self.has_rows = by_name + by_address > 0;
+        if by_address > by_name {
             self.inputs.iter_mut().for_each(|input| input.key = input.address);
             self.root_of_rows = Some(root.into());
         }
         self.inputs.sort_by_key(|input| input.key);
         mark_ambiguous(&mut self.inputs);
         self
+    }
+
+    /// Returns whether any row of the sample belongs to an input.
+    pub fn has_rows(&self) -> bool {
+        self.has_rows
     }
 
     /// Returns whether the rows name their images as the dataset does.
@@ -250,6 +258,16 @@ pub enum Match<'a> {
     Ambiguous,
     /// No input has the row's key.
     Nothing,
+}
+
+impl<'a> Match<'a> {
+    /// Takes the label that a table has `recorded` for a row, if its name alone does not tell.
+    pub fn or_recorded(self, recorded: Option<&'a str>) -> Match<'a> {
+        match self {
+            Match::Repeated | Match::Ambiguous => Match::Input(recorded),
+            Match::Input(_) | Match::Nothing => self,
+        }
+    }
 }
 
 impl<'a> Matcher<'a> {

@@ -48,7 +48,7 @@ pub use self::labels::{LABELS_FILE, Labels, LabelsError, Split, is_labels_file};
 pub use self::listing::Listing;
 pub use self::lookup::Lookup;
 pub use self::read_ahead::ReadAhead;
-pub use self::saved_table::{RecordedJob, SavedFile, SavedTable, SavedTableError};
+pub use self::saved_table::{RecordedJob, SavedFile, SavedTable, SavedTableError, Shards};
 pub use self::shards::parquet::{check_parquet, run_if_sandboxed};
 pub use self::shards::{
     Decompressors, LOST_LABELS, ResultTable, ShardPage, is_of_classifier, list_shard,

@@ -5,7 +5,7 @@ mod embeddings;
 pub(crate) mod files;
 mod manifest;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -103,6 +103,16 @@ impl RecordedJob {
     }
 }
 
+/// What has become of the shards from which the rows of a table come.
+pub enum Shards {
+    /// The rows are not known to come from shards.
+    None,
+    /// No readable shard has changed, so the true labels that the table records are current.
+    Unchanged,
+    /// This shard has changed, and perhaps others.
+    Changed(RelativePath),
+}
+
 /// An open table of results. All its methods may block.
 pub struct SavedTable {
     /// The table, as the user has named it.
@@ -188,32 +198,32 @@ impl SavedTable {
         Ok(job)
     }
 
-    /// Returns whether the rows come from shards that `source` still has, in the same versions. The
-    /// true labels that the table records are then current.
+    /// Compares the shards from which the rows come with those that `source` has now.
     ///
     /// # Errors
     /// A part is unreadable or damaged.
-    pub fn has_shards_of(&self, source: &Source) -> Result<bool, SavedTableError> {
-        let mut recorded = BTreeSet::new();
+    pub fn compare_shards(&self, source: &Source) -> Result<Shards, SavedTableError> {
+        let mut revisions = BTreeMap::new();
         for file in self.files() {
             for (input, _) in file.load()?.1.into_inputs() {
                 if input.kind.is_member() {
-                    recorded.insert((input.key, input.revision));
+                    revisions.entry(input.key).or_insert(input.revision);
                 } else if !input.kind.is_fault() {
-                    return Ok(false);
+                    return Ok(Shards::None);
                 }
             }
         }
-        if recorded.is_empty() {
-            return Ok(false);
+        if revisions.is_empty() {
+            return Ok(Shards::None);
         }
-        let Ok(source) = source.clone().detect_format() else { return Ok(false) };
-        let Ok(shards) = source.files() else { return Ok(false) };
-        for shard in shards.flatten() {
+        let Ok(source) = source.clone().detect_format() else { return Ok(Shards::Unchanged) };
+        for shard in source.files().into_iter().flatten().flatten() {
             let Identity { key, revision, .. } = Identity::of_shard(&shard.path.0, shard.stamp);
-            recorded.remove(&(key, revision));
+            if revisions.get(&key).is_some_and(|recorded| *recorded != revision) {
+                return Ok(Shards::Changed(shard.path));
+            }
         }
-        Ok(recorded.is_empty())
+        Ok(Shards::Unchanged)
     }
 
     /// Returns the column `file` of up to `count` rows.

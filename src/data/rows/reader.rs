@@ -147,8 +147,8 @@ impl TableReader {
         self.header.types.get(position)?.as_ref()
     }
 
-    /// Iterates over the rows of some row `groups`, in batches of about 1 MB. Each row also gets its
-    /// values of the columns `kept`.
+    /// Iterates over the rows of some row `groups`, in batches of about 1 MB. Each row also gets
+    /// its values of the columns `kept`.
     ///
     /// # Errors
     /// The file is damaged, is not Parquet, lacks a column, or has a result without a finite

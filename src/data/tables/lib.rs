@@ -35,8 +35,8 @@
 //! A run adds and updates rows, never replaces a result because of a failure to read, and removes
 //! results only with `--prune`.
 //!
-//! 1. `admission` compares the `settings`, and acquires the `table_lease`. No earlier writer can add
-//!    anything after that.
+//! 1. `admission` compares the `settings`, and acquires the `table_lease`. No earlier writer can
+//!    add anything after that.
 //! 2. `opening` checks the parts, and reads their indexes. Each listed input then claims the serial
 //!    of its `earlier` row, and the job's log keeps these claims.
 //! 3. The workers encode the new parts (`staging`), and the writer renames them (`adoption`). The
@@ -50,11 +50,12 @@
 //!
 //! - **Repair.** A damaged part stops the run, until the user restores or deletes it.
 //! - **Checksums of pages.** A run reads a whole part only if its ctime is later than the
-//!   manifest's. Other damage to a data page is noticed when dlc decodes the part, and other readers
-//!   do not notice it.
-//! - **Backups, and a limit on shrinking.** What `--prune` removes is gone. It cannot tell a missing
-//!   mount from a deletion if the mount point is not empty.
-//! - **Following a rename.** A file under a new path costs an inference, even if its digest is known.
+//!   manifest's. Other damage to a data page, as during a run, is noticed when dlc decodes the
+//!   part. Other readers do not notice it.
+//! - **Backups, and a limit on shrinking.** What `--prune` removes is gone. It cannot tell a
+//!   missing mount from a deletion if the mount point is not empty.
+//! - **Following a rename.** A file under a new path costs an inference, even if its digest is
+//!   known.
 //! - **Writing a part under its final name.** The fence needs a rename, which is a copy in a
 //!   bucket. A bucket with versioning thus stores each part twice, until a lifecycle rule deletes
 //!   the old versions.

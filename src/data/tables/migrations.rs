@@ -26,7 +26,8 @@ use crate::table::destination::{Editor, PartRows};
 
 /// The beginnings of the names that releases 0.2 to 0.4 may have left in a table.
 pub(crate) const LEFTOVERS: [&str; 3] = ["_removed", "_damaged", "_notes-"];
-/// The aspect under which releases 0.2 to 0.5 have recorded their decoder. It is no part of a model.
+/// The aspect under which releases 0.2 to 0.5 have recorded their decoder. It is no part of a
+/// model.
 pub const DECODER_ASPECT: &str = "decoder";
 
 /// Returns the scale of a table that records none.

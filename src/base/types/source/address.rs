@@ -25,7 +25,8 @@ pub fn is_url(address: &str) -> bool {
     scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
 }
 
-/// Like [`redact`], for the name of an image that was read. Unless that is a URL, it is a real path.
+/// Like [`redact`], for the name of an image that was read. Unless that is a URL, it is a real
+/// path.
 pub fn redact_url(name: &str) -> String {
     if is_url(name.trim()) { redact(name) } else { name.into() }
 }

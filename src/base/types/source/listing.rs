@@ -84,8 +84,8 @@ pub struct FileStamp {
 
 /// A file's ctime in nanoseconds since 1970, or 0 in a store without one.
 ///
-/// Unlike a [`FileStamp`], no program can preserve it, so it also reveals a rename or a replacement.
-/// For the same reason, it differs between the copies of a file.
+/// Unlike a [`FileStamp`], no program can preserve it, so it also reveals a rename or a
+/// replacement. For the same reason, it differs between the copies of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChangeTime(pub i64);
 

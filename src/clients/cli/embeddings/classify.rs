@@ -22,7 +22,7 @@ use dlc_types::source::omissions::Omissions;
 use serde_json::json;
 
 use self::classifier::Classifier;
-use super::{EmbeddingTable, ModelHint};
+use super::{EmbeddingTable, ModelHint, TableError};
 use crate::error::{EXIT_FAILURE, EXIT_USAGE, Failure};
 use crate::jobs::infer::{InferArguments, destination, finish_file};
 use crate::output::report::ReportFile;
@@ -75,8 +75,11 @@ pub(crate) fn run(
     let table = EmbeddingTable::open_finished(&arguments.request.dataset, hint)?;
     arguments.report.iter().try_for_each(|path| table.check_output(path))?;
     if destination::is_destination(out) {
-        // Unlike a single file, a directory could not record that its rows get no accuracy.
+        // Unlike a single file, a directory could not record such flaws of its source.
         table.check_current()?;
+        if table.job.is_unfinished {
+            return Err(TableError::Unfinished(table.name).into());
+        }
         let root = destination::resolve_own(out)?;
         let classifier = Classifier::new(client, table, arguments, Some(root))?;
         return directory::write(&classifier, out, report, caller);

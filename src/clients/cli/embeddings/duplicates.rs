@@ -7,20 +7,23 @@ mod vectors;
 use dlc_client::ErrorKind;
 use dlc_evaluation::duplicates::{self, Recall, Scope};
 use dlc_os::terminal::{counted, notice};
-use dlc_rows::{Column, ColumnType, Record, Schema, Value};
+use dlc_rows::{Column, ColumnType, Record, Schema, TableFormat, Value};
 use dlc_types::model::ModelKey;
-use dlc_types::row::Row;
+use dlc_types::parts::{Identity, IdentityKind};
+use dlc_types::row::{Row, RowImage};
+use dlc_types::source::listing::RelativePath;
 use dlc_types::{Digest, ModelName};
 use serde_json::json;
 
 use self::groups::Groups;
 use self::vectors::Vectors;
-use super::EmbeddingTable;
-use super::ModelHint;
+use super::{EmbeddingTable, ModelHint};
 use crate::error::Failure;
+use crate::jobs::evaluate::DatasetImages;
 use crate::jobs::infer::finish_file;
+use crate::models::training_data::real_path;
 use crate::output::report::ReportFile;
-use crate::output::table_output::{TableOutput, TablePath, WrittenTable};
+use crate::output::table_output::{STDOUT, TableOutput, TablePath, WrittenTable};
 use crate::{Caller, CommandError, CommandOutput};
 
 /// The default threshold of each model. `bin/docs/how-to/duplicates.md` has the measurement.
@@ -66,6 +69,12 @@ impl DuplicatesArguments {
     /// # Errors
     /// A table is unusable, its model has no default threshold, or an output cannot be written.
     pub fn run(&self, caller: &mut Caller) -> Result<CommandOutput, CommandError> {
+        if self.out != STDOUT && TableFormat::of_path(self.out.as_ref()).is_err() {
+            return Err(DuplicatesError::Format(self.out.clone()).into());
+        }
+        if self.against.as_deref().is_some_and(|other| real_path(other) == real_path(&self.table)) {
+            return Err(DuplicatesError::SameTable.into());
+        }
         let path = TablePath::new(&self.out, caller)?;
         let report = self.report.as_deref().map(ReportFile::open).transpose()?;
         let table = self.open(&self.table)?;
@@ -85,6 +94,11 @@ impl DuplicatesArguments {
         let remarks = Vec::from_iter(found.recall.map(describe_recall));
         remarks.iter().for_each(|remark| notice(remark));
         let groups = Groups::new(&vectors.files, own_rows, found);
+        let members = || groups.members.iter().flatten().copied();
+        check_files(&table, &vectors, members().filter(|row| *row < own_rows))?;
+        if let Some(other) = &other {
+            check_files(other, &vectors, members().filter(|row| *row >= own_rows))?;
+        }
 
         let written = write(output, &groups, caller)?;
         let headline = self.describe(&groups, threshold);
@@ -132,6 +146,43 @@ impl DuplicatesArguments {
     }
 }
 
+/// Refuses `table` if its dataset is a directory in which one of the `rows` has lost its file.
+/// Whoever deletes by the column `keep` might otherwise delete the last copy of a picture.
+fn check_files(
+    table: &EmbeddingTable,
+    vectors: &Vectors,
+    rows: impl Iterator<Item = usize>,
+) -> Result<(), DuplicatesError> {
+    let dataset = table.job.lasting_dataset().filter(|_| !table.job.is_appending);
+    let Some(Ok(images)) = dataset.map(|name| DatasetImages::open(name, None)) else {
+        return Ok(());
+    };
+    let mut paths = Vec::new();
+    let mut recorded = Vec::new();
+    for row in rows {
+        let file = &vectors.files[row];
+        // A path that is not UTF-8 cannot be restored from its row.
+        if let Some(identity) = vectors.identities[row]
+            && identity.key == Identity::new(IdentityKind::File, file.as_bytes()).key
+        {
+            paths.push(RelativePath(file.as_bytes().into()));
+            recorded.push(RowImage::of_table(file, identity));
+        }
+    }
+    let store = images.source().store();
+    let stamps = store.stamp_all(&paths);
+    // The images may be elsewhere altogether, as with a missing mount.
+    if stamps.outage.is_some() || store.check().is_err() {
+        return Ok(());
+    }
+    for (path, image) in paths.iter().zip(recorded) {
+        if !stamps.found.get(path).is_some_and(|(stamp, _)| image.has_version(stamp)) {
+            return Err(DuplicatesError::Outdated { table: table.name.clone(), file: image.file });
+        }
+    }
+    Ok(())
+}
+
 fn default_threshold(table: &EmbeddingTable) -> Result<f32, DuplicatesError> {
     let model = table.model.recorded().name();
     let measured = THRESHOLDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(model));
@@ -170,8 +221,9 @@ fn write(
         let values = vec![
             groups.numbers[row].map_or(Value::Null, |number| Value::Integer(number as i64)),
             Value::Boolean(groups.is_kept(row)),
-            nearest.map_or(Value::Null, |it| Value::Text(groups.files[it.row as usize].clone())),
-            nearest.map_or(Value::Null, |it| Value::Float(it.cosine)),
+            nearest
+                .map_or(Value::Null, |found| Value::Text(groups.files[found.row as usize].clone())),
+            nearest.map_or(Value::Null, |found| Value::Float(found.cosine)),
         ];
         let (file, outcome) = (groups.files[row].clone(), Record(values).encode());
         table.write_row(&Row {
@@ -201,6 +253,15 @@ enum DuplicatesError {
          table of one directory or list, or compare two tables with --against"
     )]
     SeveralDatasets(String),
+    #[error(
+        "{file:?} was changed or removed after {table} was computed, so `keep` could be false for \
+         the last copy of a picture: run the table's job again, with --prune"
+    )]
+    Outdated { table: String, file: String },
+    #[error("--against names the table itself: omit it, to find the duplicates within the table")]
+    SameTable,
+    #[error("--out cannot write {0}: name a .csv, .jsonl or .parquet file. A page needs --report")]
+    Format(String),
 }
 
 impl Failure for DuplicatesError {

@@ -47,23 +47,27 @@ impl EmbeddingTable {
             && expected as usize != length
         {
             let table = self.name.clone();
-            return Err(TableError::Length { table, actual: length, expected: expected as usize }.into());
+            return Err(
+                TableError::Length { table, actual: length, expected: expected as usize }.into()
+            );
         }
         Ok(Backbone::new(client, name, found)?)
     }
 
-    /// Returns the results that have a true label, in the table itself or else in `dataset`. Adds
-    /// the classes of the error rows to `expected`, the classes that must have examples, and the
-    /// identities of the results to `versions`.
+    /// Returns the results that have a true label, in the dataset that the user has `named`, or
+    /// else in the table's own. Adds the classes of the error rows to `expected`, the classes that
+    /// must have examples, and the identities of the results to `versions`.
     ///
     /// # Errors
     /// The table is unreadable, no row has a true label, or a row has several.
     pub(crate) fn read_examples(
         &self,
-        dataset: Option<&LabelledDataset>,
+        named: Option<&LabelledDataset>,
         expected: &mut BTreeSet<String>,
         versions: &mut Versions,
     ) -> Result<Vec<Example>, CommandError> {
+        let own = if named.is_none() { self.list_current_labels()? } else { None };
+        let dataset = named.or(own.as_ref());
         let mut matcher = dataset.map(|dataset| dataset.truth().matcher());
         let mut examples = Vec::new();
         let mut skipped = Skipped::default();
@@ -72,7 +76,11 @@ impl EmbeddingTable {
                 if let Err(cause) = &embedding {
                     check_error_row(&file, cause)?;
                 }
-                let truth = match matcher.as_mut().map(|matcher| matcher.match_row(&file)) {
+                let mut found = matcher.as_mut().map(|matcher| matcher.match_row(&file));
+                if named.is_none() {
+                    found = found.map(|found| found.or_recorded(truth.as_deref()));
+                }
+                let truth = match found {
                     None => truth,
                     Some(Match::Input(truth)) => truth.map(String::from),
                     Some(Match::Nothing) => {

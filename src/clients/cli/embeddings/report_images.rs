@@ -29,7 +29,7 @@ impl Thumbnails for ReportImages {
         match self {
             ReportImages::Nowhere => None,
             ReportImages::Named(images) => images.thumbnail(image, side),
-            ReportImages::Recorded(images, _) if image.is_of_table() => {
+            ReportImages::Recorded(images, _) if image.is_versioned() => {
                 images.thumbnail(image, side)
             }
             ReportImages::Recorded(images, versions) => {

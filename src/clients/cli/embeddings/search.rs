@@ -22,8 +22,7 @@ use dlc_types::source::address::redact_url;
 use dlc_types::text::positive;
 use serde_json::{Value, json};
 
-use super::ModelHint;
-use super::{EmbeddingTable, TableError};
+use super::{EmbeddingTable, ModelHint, TableError};
 use crate::error::Failure;
 use crate::local::{embed_text, predictor};
 use crate::output::report::ReportFile;

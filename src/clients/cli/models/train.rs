@@ -119,10 +119,7 @@ fn train_on_table(
     let dataset = options.labelled_dataset.as_deref().map(list).transpose()?;
     let mut expected = BTreeSet::new();
     let mut versions = Versions::default();
-    // A report must not take the table's own dataset for one that the user has named.
-    let own = if dataset.is_none() { table.list_current_labels()? } else { None };
-    let images =
-        table.read_examples(dataset.as_ref().or(own.as_ref()), &mut expected, &mut versions)?;
+    let images = table.read_examples(dataset.as_ref(), &mut expected, &mut versions)?;
     let examples = Examples::new(table_name, images, &expected)?;
     let length = examples.images[0].embedding.len();
     let backbone = table.backbone(client, name, options.model.as_deref(), length)?;

@@ -150,7 +150,8 @@ pub struct RowOptions {
     ///
     /// That is float16 on a GPU, and bfloat16 on a CPU. Each node times it, and compares its rows
     /// with float32 on eight of your images. It stays in float32 unless 16 bits are clearly faster
-    /// and those rows agree. The results then change a little. GPUs and Xeons with AMX gain the most.
+    /// and those rows agree. The results then change a little. GPUs and Xeons with AMX gain the
+    /// most.
     #[arg(long, value_name = "full|half", help_heading = ROWS)]
     pub precision: Option<Precision>,
     /// Run a classifier or an embedding model on each box

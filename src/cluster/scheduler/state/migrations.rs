@@ -38,8 +38,8 @@ const TABLE_OF_UPLOAD: &str = "since release 0.5, --out DIR/ needs images that t
 const UNFINISHED: &str = "release 0.1 or 0.2 has begun it, and this release cannot resume it";
 
 impl Job {
-    /// Returns why this release cannot resume the job, and what continues it. Such a job gets neither
-    /// tasks nor a writer, and fails.
+    /// Returns why this release cannot resume the job, and what continues it. Such a job gets
+    /// neither tasks nor a writer, and fails.
     pub fn obstacle(&self) -> Option<String> {
         let JobSpec { model, dataset, is_migrated, .. } = &self.spec;
         if self.writing.is_some() && self.inputs.stored().is_some() {
@@ -256,7 +256,8 @@ impl From<PagesV2> for BTreeMap<u32, Split> {
     }
 }
 
-/// [`StoredInputs::originals`](super::StoredInputs::originals), after what a table had of the files.
+/// [`StoredInputs::originals`](super::StoredInputs::originals), after what a table had of the
+/// files.
 #[derive(Deserialize)]
 pub(super) struct OriginalsV5 {
     #[serde(deserialize_with = "since::<2, _, _>")]

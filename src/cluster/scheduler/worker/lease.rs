@@ -32,7 +32,8 @@ pub(super) struct OwnLease {
     inputs: BTreeMap<u32, Arc<Input>>,
     /// The images that the node has read together with their shard.
     images: BTreeMap<u32, EncodedImage>,
-    /// The digests of the files that were decoded. An unfinished input gets its row in a later task.
+    /// The digests of the files that were decoded. An unfinished input gets its row in a later
+    /// task.
     digests: BTreeMap<u32, ShortDigest>,
     /// The keys of `inputs`. The other sets are subsets of this set.
     owned: InputSet,

@@ -25,7 +25,7 @@ const REWRITTEN_PARTS_MAX: usize = 3;
 /// The progress of applying a run's updates.
 pub(crate) struct Updating {
     /// The run's parts with updates that are not read yet.
-    unread: VecDeque<PartName>,
+    sources: VecDeque<PartName>,
     /// The updates of this round, by their serials.
     updates: BTreeMap<u64, Row>,
     update_bytes: u64,
@@ -40,7 +40,7 @@ impl Updating {
         let has_updates = |part: &&Part| part.index.spans.iter().any(|span| span.is_update);
         let parts = editor.destination.own_parts().filter(has_updates);
         Updating {
-            unread: parts.map(|part| part.file.name).collect(),
+            sources: parts.map(|part| part.file.name).collect(),
             updates: BTreeMap::new(),
             update_bytes: 0,
             targets: VecDeque::new(),
@@ -49,14 +49,15 @@ impl Updating {
     }
 
     pub(crate) fn parts_left(&self) -> usize {
-        self.unread.len() + self.targets.len()
+        self.sources.len() + self.targets.len()
     }
 
-    /// Reads one batch of parts with updates, or queues the rewriting of one batch of earlier parts.
+    /// Reads one batch of parts with updates, or queues the rewriting of one batch of earlier
+    /// parts.
     pub(crate) fn step(&mut self, editor: &mut Editor) -> Result<(), WriteError> {
         if self.targets.is_empty() {
             self.read_updates(editor)?;
-            if self.update_bytes < ROUND_BYTES && !self.unread.is_empty() {
+            if self.update_bytes < ROUND_BYTES && !self.sources.is_empty() {
                 return Ok(());
             }
             let earlier = editor.destination.earlier_parts();
@@ -75,7 +76,7 @@ impl Updating {
     fn read_updates(&mut self, editor: &Editor) -> Result<(), WriteError> {
         let mut read = Vec::new();
         let batches = editor.batches.limit(DECODED_PARTS_MAX);
-        let result = batches.run(&mut self.unread, &mut read, |name| editor.read_rows(*name));
+        let result = batches.run(&mut self.sources, &mut read, |name| editor.read_rows(*name));
         // These parts have left the queue, even if another part of the batch has failed.
         for update in read.into_iter().flat_map(|(_, rows)| rows).filter(Row::is_update) {
             self.update_bytes += update.bytes() as u64;

@@ -165,7 +165,8 @@ pub struct PartIndex {
     /// The digest of the file's footer, if it is known.
     #[serde(deserialize_with = "since::<4, _, _>")]
     pub(crate) footer: Option<FooterDigest>,
-    /// Whether the part needs an [upgrade](crate::migrations::Upgrade) before its rows are looked up.
+    /// Whether the part needs an [upgrade](crate::migrations::Upgrade) before its rows are looked
+    /// up.
     #[serde(skip)]
     pub(crate) is_incomplete: bool,
 }

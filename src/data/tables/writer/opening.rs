@@ -2,8 +2,8 @@
 //! its index, and removes the superseded files and the replaced rows that a killed run has left.
 //!
 //! A part is *damaged* if it is not as it was written. Each run checks its size, its index and its
-//! footer, and all its bytes if its ctime is later than the last check. A damaged part stops the run
-//! before any part changes, because only the user knows whether a backup exists.
+//! footer, and all its bytes if its ctime is later than the manifest's. A damaged part stops the
+//! run before any part changes, because only the user knows whether a backup exists.
 
 use std::collections::VecDeque;
 

@@ -5,8 +5,8 @@ use dlc_types::model::ModelIdentity;
 
 use super::{Manifest, ManifestError};
 
-/// Fails if `text` describes the built-in `siglip`, which alone had a calibration, or a probe on it.
-/// Programs have written both, so the spelling of these lines is fixed.
+/// Fails if `text` describes the built-in `siglip`, which alone had a calibration, or a probe on
+/// it. Programs have written both, so the spelling of these lines is fixed.
 pub(super) fn check_backbone(text: &str, path: &str) -> Result<(), ManifestError> {
     let needs_siglip = |line| matches!(line, "[zero_shot]" | "[support]" | "backbone = \"siglip\"");
     if text.lines().any(needs_siglip) {

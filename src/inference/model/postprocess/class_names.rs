@@ -25,7 +25,8 @@ pub struct ClassNames<'a> {
 }
 
 impl<'a> ClassNames<'a> {
-    /// Indexes some of a model's `labels`. A model without labels predicts the numbers of its classes.
+    /// Indexes some of a model's `labels`. A model without labels predicts the numbers of its
+    /// classes.
     pub fn new(labels: impl IntoIterator<Item = &'a String>) -> ClassNames<'a> {
         let labels: HashSet<&str> = labels.into_iter().map(String::as_str).collect();
         let mut by_first_name = HashMap::new();
@@ -36,8 +37,8 @@ impl<'a> ClassNames<'a> {
         ClassNames { labels, by_first_name, by_index: &[] }
     }
 
-    /// Indexes all `labels` of a model, in its order. A class number then counts as an index, unless
-    /// some label is a number itself.
+    /// Indexes all `labels` of a model, in its order. A class number then counts as an index,
+    /// unless some label is a number itself.
     pub fn of_model(labels: &'a [String]) -> ClassNames<'a> {
         let has_numbers = labels.iter().any(|label| class_number(label).is_some());
         ClassNames { by_index: if has_numbers { &[] } else { labels }, ..ClassNames::new(labels) }

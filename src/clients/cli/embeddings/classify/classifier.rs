@@ -41,8 +41,8 @@ pub(super) struct Classifier {
 }
 
 impl Classifier {
-    /// Resolves the model of `arguments`, and refuses it unless its head fits `table`. `root` is the
-    /// directory for the rows, if they go to a directory.
+    /// Resolves the model of `arguments`, and refuses it unless its head fits `table`. `root` is
+    /// the directory for the rows, if they go to a directory.
     pub(super) fn new(
         client: &mut Client,
         table: EmbeddingTable,

@@ -56,7 +56,7 @@ impl LocalWriter {
             let refusal =
                 |conflict| format!("cannot keep a column of {}: {conflict}", spec.dataset);
             driver.orders.columns.kept =
-                widened.map_err(|conflict| TableError(refusal(conflict)))?;
+                widened.map_err(|conflict| WriterError(refusal(conflict)))?;
         }
         Ok(LocalWriter {
             driver,
@@ -150,10 +150,10 @@ struct Driver {
 }
 
 impl Driver {
-    fn new(spec: &JobSpec, labels: &[String]) -> Result<Driver, TableError> {
+    fn new(spec: &JobSpec, labels: &[String]) -> Result<Driver, WriterError> {
         let parts = spec.parts().expect("the job writes a directory").clone();
         let root = parts.root.clone();
-        let failed = |cause: Cause| TableError(format!("cannot write to {root}: {cause}"));
+        let failed = |cause: Cause| WriterError(format!("cannot write to {root}: {cause}"));
         let writable =
             Writable::new(&[root.as_str().into()], &[]).map_err(|error| failed(error.into()))?;
         let storage = writable.destination(&root).map_err(|error| failed(error.into()))?;
@@ -195,7 +195,7 @@ impl Driver {
                 WriterActivity::Refused(reason)
                 | WriterActivity::Denied(reason)
                 | WriterActivity::Failing(reason),
-            ) => return Err(TableError(reason.clone()).into()),
+            ) => return Err(WriterError(reason.clone()).into()),
             Some(WriterActivity::Waiting(reason) | WriterActivity::Stalled { reason, .. })
                 if *reason != self.delay =>
             {
@@ -288,9 +288,9 @@ impl Environment for LocalEnvironment {
 /// The table refuses the run, or cannot be written. The writer's message names the remedy.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct TableError(String);
+struct WriterError(String);
 
-impl Failure for TableError {
+impl Failure for WriterError {
     fn kind(&self) -> ErrorKind {
         ErrorKind::Conflict
     }

@@ -2,7 +2,8 @@
 
 use dlc_evaluation::Thumbnails;
 use dlc_evaluation::report::{
-    GROUPS_SHOWN_MAX, Hit, MEMBERS_SHOWN_MAX, OUTLIERS_SHOWN, ShownGroup, render_duplicates,
+    GROUPS_SHOWN_MAX, Hit, MEMBERS_SHOWN_MAX, NEAR_PAIRS_SHOWN, OUTLIERS_SHOWN, ShownGroup,
+    render_duplicates,
 };
 use dlc_types::row::RowImage;
 
@@ -55,6 +56,8 @@ impl DuplicatesArguments {
         let is_single = |row: &usize| groups.numbers[*row].is_none() && !cosine(*row).is_nan();
         let mut outliers = Vec::from_iter((0..groups.own_rows).filter(is_single));
         outliers.sort_by(|a, b| cosine(*a).total_cmp(&cosine(*b)));
+        let near_pairs = find_near_pairs(groups, &outliers);
+        rows.extend(near_pairs.as_flattened());
         outliers.truncate(OUTLIERS_SHOWN);
         rows.extend(&outliers);
 
@@ -73,12 +76,34 @@ impl DuplicatesArguments {
             },
             is_own: Vec::from_iter(rows.iter().map(is_own)).into_iter(),
         };
-        remarks.push("Each group begins with the image to keep. A number is the cosine to the nearest image.".into());
+        let first = match &self.against {
+            Some(other) => format!("an image of {other}"),
+            None => "the image to keep, which has the shortest name".into(),
+        };
+        remarks.push(format!("Each group begins with {first}. A number is a cosine."));
         if let omitted @ 1.. = groups.members.len() - shown.len() {
             remarks.push(format!("The rows in {} have {omitted} more groups.", self.out));
         }
         let summary = tables.own.summary(tables.own.model.recorded().name());
         let outliers = Vec::from_iter(outliers.iter().map(hit));
-        Ok(render_duplicates(&mut images, &summary, headline, remarks, &shown, &outliers))
+        let hits_of =
+            |pair: &[usize; 2]| pair.map(|row| Hit { cosine: cosine(pair[0]), ..hit(&row) });
+        let pairs = Vec::from_iter(near_pairs.iter().map(hits_of));
+        Ok(render_duplicates(&mut images, &summary, headline, remarks, &shown, &pairs, &outliers))
     }
+}
+
+/// Pairs the last of `singles` with their nearest rows. They are sorted by their cosines.
+fn find_near_pairs(groups: &Groups, singles: &[usize]) -> Vec<[usize; 2]> {
+    let mut pairs = Vec::new();
+    for &row in singles.iter().rev() {
+        let nearest = groups.nearest[row].expect("the row has a cosine").row as usize;
+        if !pairs.contains(&[nearest, row]) {
+            pairs.push([row, nearest]);
+        }
+        if pairs.len() == NEAR_PAIRS_SHOWN {
+            break;
+        }
+    }
+    pairs
 }

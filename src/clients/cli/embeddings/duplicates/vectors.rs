@@ -1,9 +1,11 @@
 //! The results of tables of embeddings in memory, as one matrix of unit vectors.
 
+use std::collections::HashSet;
+
 use dlc_model::vector::normalize;
 use dlc_os::terminal::{counted, notice};
 use dlc_rows::EmbeddingRow;
-use dlc_types::parts::Identity;
+use dlc_types::parts::{Identity, hash};
 use ndarray::ArrayView2;
 
 use crate::CommandError;
@@ -26,12 +28,17 @@ impl Vectors {
             rows
         };
         let mut errors = 0;
+        let mut images = HashSet::new();
         table.scan("reading the table", normalize_all, |rows| {
             for EmbeddingRow { file, identity, embedding, .. } in rows {
                 let Ok(vector) = embedding else {
                     errors += 1;
                     continue;
                 };
+                // A list may repeat an image, which is no duplicate of itself.
+                if !images.insert(hash(&(&file, identity.map(|identity| identity.key)))) {
+                    continue;
+                }
                 if self.files.is_empty() {
                     self.length = vector.len();
                 }

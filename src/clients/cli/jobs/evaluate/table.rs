@@ -1,8 +1,8 @@
 //! Presents a table of results as an [`EndedJob`], so that `evaluate` needs no cluster.
 //!
-//! The rows get their true labels from the dataset, by their column `file`. If that is not readable,
-//! they get those in the index of their part. A first pass over the rows counts them, and finds what the
-//! table does not record.
+//! The rows get their true labels from the dataset, by their column `file`. If that is not
+//! readable, they get those in the index of their part. A first pass over the rows counts them, and
+//! finds what the table does not record.
 
 mod columns;
 mod dataset;
@@ -83,11 +83,7 @@ impl TableRows {
         let is_dataset_named = matches!(labels, TrueLabels::Named { .. });
         let mut rows = TableRows { table, output, dataset, is_dataset_named, row_count: 0 };
         let census = rows.take_census(&recorded)?;
-        match rows.check(name, &census, &recorded) {
-            // Only the table knows which label belongs to which of its rows.
-            Err(_) if !is_dataset_named => return TableRows::open(name, TrueLabels::Recorded),
-            checked => checked?,
-        }
+        rows.check(name, &census, &recorded)?;
         rows.row_count = census.total();
         let summary = rows.summarize(name, census, recorded);
         Ok((rows, summary))
@@ -113,7 +109,12 @@ impl TableRows {
                 let recorded = inputs.next().and_then(|(_, truth)| truth);
                 let row = row.map_err(|error| file.error(error))?;
                 let found = matcher.as_mut().map(|matcher| matcher.match_row(&row.file));
-                visit(row, found.unwrap_or(Match::Input(recorded.as_deref())))?;
+                let found = match found {
+                    Some(found) if self.is_dataset_named => found,
+                    Some(found) => found.or_recorded(recorded.as_deref()),
+                    None => Match::Input(recorded.as_deref()),
+                };
+                visit(row, found)?;
                 bar.inc(1);
             }
         }

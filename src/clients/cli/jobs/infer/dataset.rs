@@ -1,7 +1,8 @@
 //! Resolves the DATASET of `infer` and `train`, and checks it before the model is prepared. The
 //! first of these interpretations that applies wins:
 //!
-//! 1. `-` for a list on standard input, an `s3://` address, or a path that begins with `/`, `./` or `../`;
+//! 1. `-` for a list on standard input, an `s3://` address, or a path that begins with `/`, `./` or
+//!    `../`;
 //! 2. an uploaded dataset, which is refused if a local directory of its name has other images;
 //! 3. a pattern that matches SDFS files;
 //! 4. an existing local path, or a glob below an existing directory.

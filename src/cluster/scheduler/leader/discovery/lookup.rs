@@ -116,8 +116,8 @@ pub fn apply_verdicts(job: JobId, root_index: u64, verdicts: &[Verdict], page: &
     drop_unchanged_shards(job, root_index, verdicts, page);
 }
 
-/// Returns why an input gets no task, and keeps its earlier result. `outage` is the error of a store
-/// that the page's entries refer to.
+/// Returns why an input gets no task, and keeps its earlier result. `outage` is the error of a
+/// store that the page's entries refer to.
 fn reason_to_settle<'a>(
     identity: &Identity,
     state: InputState,

@@ -110,8 +110,8 @@ impl ActiveJob {
         elapsed
     }
 
-    /// Counts the calls of `node`, which is about to lose its lease, as lost. Some of them may still
-    /// have been in its queue.
+    /// Counts the calls of `node`, which is about to lose its lease, as lost. Some of them may
+    /// still have been in its queue.
     pub(super) fn lose_calls(&mut self, node: &NodeId) {
         if self.calls.remove(node).is_some()
             && let Some(lease) = self.leases.of(node)

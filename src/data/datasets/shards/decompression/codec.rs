@@ -1,4 +1,5 @@
-//! Decodes gzip, zstd and UTF-16, in bounded memory and in a time that is linear in the file's size.
+//! Decodes gzip, zstd and UTF-16, in bounded memory and in a time that is linear in the file's
+//! size.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::Arc;

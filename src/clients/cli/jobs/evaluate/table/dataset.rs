@@ -1,14 +1,15 @@
 //! The dataset that gives the rows of a table their true labels.
 
 use dlc_client::ErrorKind;
-use dlc_datasets::{GroundTruth, GroundTruthError, RecordedJob, SavedTable};
+use dlc_datasets::{GroundTruth, GroundTruthError, RecordedJob, SavedTable, Shards};
 use dlc_evaluation::Thumbnails;
 use dlc_os::progress;
+use dlc_os::terminal::notice;
 use dlc_storage::RootError;
 use dlc_types::row::RowImage;
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::listing::RelativePath;
-use dlc_types::source::selection::split_root;
+use dlc_types::source::selection::{Format, split_root};
 
 use super::images::DatasetImages;
 use crate::CommandError;
@@ -21,12 +22,15 @@ const SAMPLE_ROWS: usize = 1_000;
 pub(crate) struct LabelledDataset {
     /// The dataset, as the user has named it.
     name: String,
+    /// Its absolute path or its address.
+    address: String,
     truth: GroundTruth,
     images: DatasetImages,
 }
 
 impl LabelledDataset {
-    /// Lists the dataset `name`, whose images or addresses are in `column`, for the rows of `table`.
+    /// Lists the dataset `name`, whose images or addresses are in `column`, for the rows of
+    /// `table`.
     ///
     /// # Errors
     /// The dataset or the table is missing or unreadable.
@@ -46,7 +50,8 @@ impl LabelledDataset {
     /// missing mount.
     ///
     /// # Errors
-    /// The table is unreadable, or the dataset's `labels.csv` is unusable.
+    /// The table is unreadable, the dataset's `labels.csv` is unusable, or a Parquet shard has
+    /// changed.
     pub(crate) fn list_own(
         table: &SavedTable,
         job: &RecordedJob,
@@ -73,19 +78,29 @@ impl LabelledDataset {
             return Ok(None);
         };
         let Ok(images) = DatasetImages::open(name, job.column.as_deref()) else { return Ok(None) };
+        let shards = table.compare_shards(images.source())?;
         // Listing shards means reading them, with all their images.
-        if table.has_shards_of(images.source())? {
+        if matches!(shards, Shards::Unchanged) {
             return Ok(None);
         }
-        match list_truth(name, &images) {
-            Ok(truth) if truth.labelled() > 0 => {
-                LabelledDataset::new(name, truth, images, table, job).map(Some)
-            }
+        let truth = match list_truth(name, &images) {
+            Ok(truth) if truth.labelled() == 0 => return Ok(None),
+            Ok(truth) => truth,
             Err(error) if matches!(error.cause, GroundTruthError::Root(RootError::Dataset(_))) => {
-                Err(error.into())
+                return Err(error.into());
             }
-            Ok(_) | Err(_) => Ok(None),
+            Err(error) => {
+                notice(&format!("the true labels are those that the table records: {error}"));
+                return Ok(None);
+            }
+        };
+        if let Shards::Changed(shard) = shards
+            && truth.selection().format() == Format::Parquet
+        {
+            return Err(ChangedShard { dataset: name.into(), shard }.into());
         }
+        let dataset = LabelledDataset::new(name, truth, images, table, job)?;
+        Ok(Some(dataset).filter(|dataset| dataset.truth.has_rows()))
     }
 
     fn new(
@@ -97,6 +112,7 @@ impl LabelledDataset {
     ) -> Result<LabelledDataset, CommandError> {
         let root = job.lasting_dataset().and_then(split_root).map(|(root, _)| root);
         let truth = truth.prepare_for(&table.sample_names(SAMPLE_ROWS)?, root.as_deref());
+        let address = images.address().into();
         let mut images = images.with_selection(truth.selection().clone());
         // Only the table's own dataset finds the images by the names of such rows.
         if !truth.has_names_of_rows()
@@ -105,7 +121,7 @@ impl LabelledDataset {
         {
             images = own;
         }
-        Ok(LabelledDataset { name: name.into(), truth, images })
+        Ok(LabelledDataset { name: name.into(), address, truth, images })
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -113,7 +129,7 @@ impl LabelledDataset {
     }
 
     pub(crate) fn address(&self) -> &str {
-        self.images.address()
+        &self.address
     }
 
     pub(crate) fn truth(&self) -> &GroundTruth {
@@ -159,5 +175,23 @@ struct UnreadableDataset {
 impl Failure for UnreadableDataset {
     fn kind(&self) -> ErrorKind {
         ErrorKind::InvalidInput
+    }
+}
+
+/// The rows of a Parquet shard are named by their positions, which may have changed with it.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{shard:?} of {dataset} has changed since the table was computed, so its labels may belong to \
+     other rows now: run the table's job again. If all rows have kept their places, give `train` or \
+     `evaluate` that dataset with --dataset"
+)]
+struct ChangedShard {
+    dataset: String,
+    shard: RelativePath,
+}
+
+impl Failure for ChangedShard {
+    fn kind(&self) -> ErrorKind {
+        ErrorKind::Conflict
     }
 }

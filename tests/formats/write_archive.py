@@ -43,7 +43,9 @@ MODIFIED = 1_700_000_000
 
 def write_image(path: str, number: int, modified: int = MODIFIED) -> None:
     Path(path).parent.mkdir(parents=True, exist_ok=True)
-    Image.new("RGB", (8, 8), tuple(int(200 * on) + number % 50 for on in np.eye(3)[number % 3])).save(path)
+    Image.new(
+        "RGB", (8, 8), tuple(int(200 * on) + number % 50 for on in np.eye(3)[number % 3])
+    ).save(path)
     os.utime(path, (modified, modified))
 
 
@@ -101,7 +103,9 @@ class Release:
         self.finish("detector/fruit.onnx share/broken")
         self.run(f"pause {self.run('infer model/net.onnx share/many 1')['job']}")
         job = len(self.run("job_info")["jobs"])
-        with self.start(f"dlc --node {NODE} infer net share/many 1 --out tables/many{suffix}/") as run:
+        with self.start(
+            f"dlc --node {NODE} infer net share/many 1 --out tables/many{suffix}/"
+        ) as run:
             while [job["count"] > 0 for job in self.run("job_stats")["jobs"][job:]] != [True]:
                 time.sleep(0.01)
             self.run(f"pause {job}")

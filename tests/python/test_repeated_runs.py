@@ -364,7 +364,9 @@ class Nights(stateful.RuleBasedStateMachine):
         # A new true label, kept value or time of a file costs no inference. With `--append`, a new
         # kept value adds a row.
         fields = (lambda row: row) if self.append else (lambda row: (row.file, row.image))
-        now, earlier = (Counter(map(fields, results(rows).elements())) for rows in (self.rows(), before))
+        now, earlier = (
+            Counter(map(fields, results(rows).elements())) for rows in (self.rows(), before)
+        )
         # Only an image that was undecodable before may keep its error row without a task.
         spared = (errors(before) & errors(inputs)).total()
         # An entry with a new kept value may take the row of another occurrence in a later list.

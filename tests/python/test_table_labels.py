@@ -126,7 +126,9 @@ def test_a_filtered_table_works_if_its_model_is_named(program: str) -> None:
 
     write_embedder("other/model.onnx")
     write_model("other/model.onnx", "image_embeds", np.ones((3, 5)))
-    assert "other weights" in run("infer probe some.parquet -o rows.csv --model other/model.onnx", 1)
+    assert "other weights" in run(
+        "infer probe some.parquet -o rows.csv --model other/model.onnx", 1
+    )
     line = "train third some.parquet --dataset pets --model other/model.onnx"
     assert "but its model gives 5" in run(line, 1)
 

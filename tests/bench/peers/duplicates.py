@@ -82,7 +82,9 @@ def main() -> None:
         metrics = run(commands[system])
         found = recall()
         os.remove("groups.parquet")
-        print(f"  {system:6} {metrics['seconds']:6.1f} s {metrics['memory']:5} MB, finds {found:.1%}")
+        print(
+            f"  {system:6} {metrics['seconds']:6.1f} s {metrics['memory']:5} MB, finds {found:.1%}"
+        )
         if found >= RECALL_MIN:
             return metrics
         if system == "dlc":

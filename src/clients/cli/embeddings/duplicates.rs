@@ -28,7 +28,7 @@ use crate::{Caller, CommandError, CommandOutput};
 
 /// The default threshold of each model. `bin/docs/how-to/duplicates.md` has the measurement.
 const THRESHOLDS: [(&str, f32); 2] =
-    [("facebook/dinov2-small", 0.95), ("google/siglip-base-patch16-224", 0.97)];
+    [("facebook/dinov2-small", 0.95), ("google/siglip-base-patch16-224", 0.975)];
 
 /// The arguments of `duplicates`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]

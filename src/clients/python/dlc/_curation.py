@@ -35,7 +35,9 @@ def _is_trained(model: str) -> bool:
     """Returns whether `train` has made the model of this name."""
     listed = _command.run(["models"], progress=False)
     entries = [*listed["models"], *listed.get("available", [])]
-    origins = [entry.get("source") or entry["status"] for entry in entries if entry["name"] == model]
+    origins = [
+        entry.get("source") or entry["status"] for entry in entries if entry["name"] == model
+    ]
     return any(origin.startswith("trained") for origin in origins)
 
 

@@ -233,6 +233,8 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
     cluster.wait_for_members(4);
     let says = |text| format!("document.body.innerText.includes('{text}')");
     pages[0].wait_for(&says("under-replicated"));
+    // The repair has only just begun.
+    assert_eq!(pages[0].evaluate("files.innerText.includes('left')"), false);
     pages[0].check_accessibility("jobs and a repair");
     for job in ["0", "1"] {
         cluster.ok("n1", &["cancel", job]);
@@ -241,10 +243,11 @@ fn the_dashboard_shows_job_progress_a_failure_and_the_repair() {
     for page in &mut pages {
         page.wait_for("document.querySelector('[data-name=n3]').dataset.state === 'failed'");
         page.wait_for(&says("fully replicated"));
+        page.wait_for("events.textContent.includes('a repair has copied')");
         page.wait_for(&says("survives the failure of any one node"));
         page.wait_for(&says("is the coordinator"));
         page.wait_for("document.querySelectorAll('.ended').length === 2");
-        page.wait_for("/images in [\\d.]+ s.*accuracy \\d+\\.\\d %/.test(document.querySelector('.ended').innerText)");
+        page.wait_for("/images in [\\d.]+ s.*accuracy \\d+\\.\\d\\d %/.test(document.querySelector('.ended').innerText)");
         assert_eq!(page.evaluate("document.documentElement.scrollWidth > innerWidth"), false);
         page.check_accessibility("at rest");
         assert!(page.console.is_empty(), "{:?}", page.console);

@@ -10,6 +10,7 @@ use test_support::onnx::{columns, file, floats, graph, node, save_model, value};
 use test_support::simulated_gpu::SimulatedGpus;
 use test_support::{Cluster, Process};
 
+use crate::job_page::says;
 use crate::restricted_hosts::without;
 use crate::shards::png;
 
@@ -239,6 +240,20 @@ fn gpu_and_cpu_nodes_share_a_job() {
     let ended = cluster.json("gpu", &["wait", &job]);
     assert_eq!(ended["count"], IMAGES);
     assert_eq!(ended["nodes"].as_array().unwrap().len(), 2, "{ended}");
+
+    // The pages name the GPU, also once the job has ended.
+    let device = ended["nodes"][1]["device"].as_str().unwrap();
+    assert!(device.contains("GPU") && device.ends_with(", float32"), "{ended}");
+    assert_eq!(ended["nodes"][0]["device"], "CPU, float32");
+    let url = cluster.json("gpu", &["dashboard", &job])["url"].take();
+    let Some(mut page) = test_support::Browser::open(url.as_str().unwrap(), 390) else {
+        return test_support::skipped("chromium is not installed");
+    };
+    page.wait_for(&format!("nodes.innerText.includes('{device}\\nlimited by')"));
+    page.check_accessibility("job on a GPU");
+    page.click("#back");
+    page.wait_for(&format!("/GPU \\d+ % busy/.test(load.innerText) && {}", says(device)));
+    page.check_accessibility("node with a GPU");
 }
 
 #[test]

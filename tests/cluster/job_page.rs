@@ -19,7 +19,7 @@ const MARKUP: &str = "\"><hr id='injected'>";
 const IMAGES: usize = 30;
 
 /// Starts nodes with web servers. `n1` has no share, so its pages need the others for the images.
-fn start_cluster(dir: &Path, nodes: usize) -> Cluster {
+pub fn start_cluster(dir: &Path, nodes: usize) -> Cluster {
     let mut cluster = Cluster::without_models(dir);
     let photos = dir.join("photos");
     for number in 1..=nodes {
@@ -32,20 +32,20 @@ fn start_cluster(dir: &Path, nodes: usize) -> Cluster {
     cluster
 }
 
-fn dashboard_url(cluster: &Cluster, node: &str) -> String {
+pub fn dashboard_url(cluster: &Cluster, node: &str) -> String {
     cluster.json(node, &["dashboard"])["url"].as_str().unwrap().into()
 }
 
-fn split_url(url: &str) -> (SocketAddr, String) {
+pub fn split_url(url: &str) -> (SocketAddr, String) {
     let (addr, token) = url["http://".len()..].split_once("/dashboard#token=").unwrap();
     (addr.parse().unwrap(), token.into())
 }
 
-fn says(text: &str) -> String {
+pub fn says(text: &str) -> String {
     format!("document.body.innerText.includes({})", json!(text))
 }
 
-fn choose(page: &mut Browser, id: &str, value: &str) {
+pub fn choose(page: &mut Browser, id: &str, value: &str) {
     page.evaluate(&format!(
         "{id}.value = {}; {id}.dispatchEvent(new Event('change'))",
         json!(value)
@@ -98,7 +98,7 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     page.click("[name=pause]");
     page.wait_for(&says("paused"));
     assert_eq!(page.evaluate(BOXES_FIT), true);
-    assert_eq!(page.evaluate("document.querySelector('.picture text')"), Value::Null);
+    assert_eq!(page.evaluate("document.querySelector('.picture text').getBBox().width"), 0);
     assert_eq!(
         page.evaluate("document.querySelector('.tiles li').innerText.includes('<hr')"),
         true
@@ -109,15 +109,13 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     drop(stall);
     page.click("[name=resume]");
     page.wait_for(&says("completed"));
-    for text in
-        ["32 of 32 images", "1 failed", "Limited by", "CPU", "float32", "In the latest 32 rows"]
-    {
+    for text in ["32 of 32 images", "1 failed", "Limited by", "CPU", "float32", "In all 32 rows"] {
         page.wait_for(&says(text));
     }
     choose(&mut page, "label", MARKUP);
-    page.wait_for(&says("30 of the latest 32 rows match"));
+    page.wait_for(&says("30 of 32 rows match"));
     choose(&mut page, "below", "0.5");
-    page.wait_for("matches.textContent.startsWith('0 of the latest 32 rows')");
+    page.wait_for("matches.textContent.startsWith('0 of 32 rows')");
     assert_eq!(page.evaluate("tiles.children.length"), 0);
     let table = page.download("[name=download]", &dir.join("job-0.parquet"));
     assert!(table.starts_with(b"PAR1") && table.ends_with(b"PAR1"));
@@ -234,13 +232,12 @@ fn the_rows_of_a_table_show_only_the_images_that_they_were_computed_from() {
 }
 
 #[test]
-fn the_sample_of_the_gallery_is_limited_in_bytes() {
+fn the_gallery_counts_large_rows_but_does_not_send_their_kept_values() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     save_model(dir.join("net.onnx"), columns(3, 4));
     fs::create_dir(dir.join("photos")).unwrap();
     fs::write(dir.join("photos/0.png"), png(0)).unwrap();
-    // The gallery does not show these notes, but they count. 63 such rows fit in 32 MiB.
     let record = format!("{}\n", json!({ "path": "0.png", "note": "n".repeat(512 << 10) }));
     fs::write(dir.join("photos/list.jsonl"), record.repeat(70)).unwrap();
     let cluster = start_cluster(dir, 2);
@@ -249,7 +246,8 @@ fn the_sample_of_the_gallery_is_limited_in_bytes() {
     cluster.ok("n1", &["wait", "0"]);
     let (addr, token) = split_url(&dashboard_url(&cluster, "n1"));
     let gallery = get(addr, &format!("/api/jobs/0/gallery?token={token}")).1;
-    assert_eq!(serde_json::from_str::<Value>(&gallery).unwrap()["sampled"], 63);
+    assert_eq!(serde_json::from_str::<Value>(&gallery).unwrap()["sampled"], 70);
+    assert!(gallery.len() < 100_000, "{} bytes", gallery.len());
 }
 
 #[test]
@@ -275,7 +273,7 @@ fn true_labels_and_an_accuracy_are_shown_if_the_model_has_most_classes() {
             return skipped("chromium is not installed");
         };
         page.wait_for(&format!("tiles.children.length === 3 && {}", says("took ")));
-        assert_eq!(page.evaluate(&says("accuracy 33.3 %")), is_judged);
+        assert_eq!(page.evaluate(&says("Accuracy: 33.33 %")), is_judged);
         assert_eq!(page.evaluate(&says("true: fox")), is_judged);
         assert_eq!(page.evaluate(&says("true: cat")), false);
         page.check_accessibility("job page with true labels");
@@ -304,7 +302,7 @@ fn the_page_of_embeddings_shows_the_images_of_nearest_neighbors() {
             image::GrayImage::from_fn(4, 4, |x, _| [if x < 2 { shade } else { 255 }].into());
         image.save(dir.join(format!("photos/{shade} {MARKUP}.png"))).unwrap();
     }
-    // The page searches only the latest 2,000 rows of this list.
+    // The page searches only 2,000 rows of this list.
     fs::write(dir.join("photos/list.txt"), format!("100 {MARKUP}.png\n").repeat(2_001)).unwrap();
     let cluster = start_cluster(dir, 2);
     for dataset in ["./photos/*.png", "./photos/list.txt"] {
@@ -314,7 +312,7 @@ fn the_page_of_embeddings_shows_the_images_of_nearest_neighbors() {
     let (addr, token) = split_url(&url);
     let gallery = get(addr, &format!("/api/jobs/1/gallery?token={token}")).1;
     assert!(
-        gallery.contains("a sample, the latest rows, and compares 2,000 embeddings"),
+        gallery.contains("a sample, the rows around this page, and compares 2,000 embeddings"),
         "{gallery}"
     );
 
@@ -343,7 +341,7 @@ fn get_image(addr: SocketAddr, path: &str) -> image::RgbImage {
 /// JavaScript that expands the status that the page fetches to 100 nodes and 100 jobs.
 const ENLARGE: &str = "const real = fetch; window.fetch = async (...request) => {
     const status = await (await real(...request)).json();
-    const chart = { jobs: { 0: [{ age_ms: 0, rate: 400 }] }, marks: [] };
+    const chart = { jobs: { 0: [{ age_ms: 0, rate: 400, weight: 1 }] }, marks: [] };
     if (request[0] == '/api/rates') return Response.json(chart);
     const hundred = (make) => Array.from({ length: 100 }, (_, index) => make(index));
     status.members = hundred((index) => ({

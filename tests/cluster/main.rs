@@ -26,6 +26,8 @@ mod http_jobs;
 mod hub_faults;
 mod infer;
 mod job_page;
+mod job_rows;
+mod job_states;
 mod jobs;
 mod malicious_models;
 mod manual_start;

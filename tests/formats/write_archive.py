@@ -2,8 +2,8 @@
 
 Usage: write_archive.py DIRECTORY_OF_PROGRAMS VERSION
 
-The archive has a node with jobs and tables over shared files, shards and a list. `expected/JOB.jsonl`
-has the rows of each finished job, as that release has written them.
+The archive has a node with jobs and tables over shared files, shards and a list.
+`expected/JOB.jsonl` has the rows of each finished job, as that release has written them.
 """
 
 # The shared helpers have no annotations.

@@ -34,6 +34,7 @@ impl Browser {
         // Chromium reads requests from fd 3 and writes replies to fd 4. The shell maps our pipes to
         // them.
         let script = "exec chromium --headless=new --no-sandbox --disable-gpu \
+                      --ignore-certificate-errors \
                       --remote-debugging-pipe about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let profile = tempfile::tempdir().expect("create a temporary directory");
         let mut shell = Command::new("sh");
@@ -160,6 +161,14 @@ impl Browser {
                 "Input.dispatchMouseEvent",
                 json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 }),
             );
+        }
+    }
+
+    /// Presses the key with this name and Windows key `code`, such as `Escape` and 27.
+    pub fn press(&mut self, key: &str, code: u8) {
+        for kind in ["rawKeyDown", "keyUp"] {
+            let event = json!({ "type": kind, "key": key, "windowsVirtualKeyCode": code });
+            self.call("Input.dispatchKeyEvent", event);
         }
     }
 

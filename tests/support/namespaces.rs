@@ -64,6 +64,30 @@ pub fn in_network_namespace<T: Send>(work: impl FnOnce() -> T + Send) -> Result<
     })
 }
 
+/// The address under which [`on_other_machine`] reaches its caller.
+pub const HOST_OF_OTHER_MACHINE: &str = "10.78.0.1";
+
+/// Runs `work` in a further network namespace, which has a link to that of the calling thread. The
+/// caller must be within [`in_network_namespace`].
+///
+/// # Errors
+///
+/// Fails if the namespace or the link cannot be created.
+pub fn on_other_machine<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
+    let thread = std::fs::read_link("/proc/thread-self").map_err(|error| error.to_string())?;
+    let host = thread.file_name().unwrap_or_default().display();
+    let on_host =
+        |arguments: &str| run("nsenter", &format!("--target {host} --net ip {arguments}"));
+    in_network_namespace(|| {
+        ip(&format!("link add guest type veth peer name host netns {host}"))?;
+        on_host(&format!("address add {HOST_OF_OTHER_MACHINE}/24 dev host"))?;
+        on_host("link set host up")?;
+        ip("address add 10.78.0.2/24 dev guest")?;
+        ip("link set guest up")?;
+        Ok(work())
+    })?
+}
+
 /// Runs `work` on a thread in a new namespace of the given `kind`. See `unshare(2)`.
 fn unshared<T: Send>(
     kind: libc::c_int,

@@ -144,6 +144,9 @@ pub struct OutputSpec {
     /// begun without those columns continues without them.
     #[serde(deserialize_with = "since::<6, _, _>")]
     pub has_sent_size: bool,
+    /// The start of the prompt of an endpoint, for pages to show. It determines no row.
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub prompt: Option<String>,
 }
 
 /// At which scale a large JPEG is decoded without `--full-decode`.

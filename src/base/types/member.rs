@@ -118,6 +118,8 @@ pub struct View {
     pub members: BTreeMap<NodeId, Member>,
     /// Members that have failed and not rejoined, for as long as the node remembers them.
     pub failed: BTreeSet<NodeId>,
+    /// Those of the `failed` members that were stopped on request.
+    pub stopped: BTreeSet<NodeId>,
 }
 
 impl View {

@@ -39,6 +39,16 @@ impl Row {
         matches!(&self.outcome, Outcome::Unread(reason) if reason == SAME_IMAGE)
     }
 
+    /// Returns whether the row only tells the writer something, and so never appears in a table.
+    pub fn is_note(&self) -> bool {
+        self.is_skipped_path() || self.is_update()
+    }
+
+    /// Returns the true label, unless it is missing or blank.
+    pub fn true_label(&self) -> Option<&str> {
+        self.truth.as_deref().filter(|truth| !truth.trim().is_empty())
+    }
+
     /// Returns the size of the row's name, true label and values, in bytes.
     pub fn bytes(&self) -> usize {
         let kept = self.kept.as_ref().map_or(0, |values| values.0.len());
@@ -98,7 +108,7 @@ impl Stored for Vec<Row> {
 /// Counts the error rows among `rows` by their causes.
 pub fn count_errors(rows: &[Row]) -> Tally {
     let mut errors = Tally::default();
-    for row in rows.iter().filter(|row| !row.is_skipped_path() && !row.is_update()) {
+    for row in rows.iter().filter(|row| !row.is_note()) {
         if let Err(cause) = row.outcome.row() {
             errors.add(cause, &row.file);
         }

@@ -3,6 +3,12 @@
 use std::num::NonZero;
 use std::str::FromStr;
 
+/// Returns the first `chars_max` characters of `text`, and an ellipsis if it has more.
+pub fn shorten(text: &str, chars_max: usize) -> String {
+    let start = String::from_iter(text.chars().take(chars_max));
+    if start == text { start } else { start + "…" }
+}
+
 /// Parses a count. Clap's own range check would print Rust's range syntax.
 ///
 /// # Errors

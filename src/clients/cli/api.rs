@@ -76,7 +76,7 @@ fn redact_rows(mut tail: Value) -> Value {
 /// of the array that contains it.
 fn redact_names(value: Value, key: &str) -> Value {
     /// Allowlist of string fields. Any other string may contain a private name.
-    const PUBLIC_KEYS: [&str; 15] = [
+    const PUBLIC_KEYS: [&str; 17] = [
         "id",
         "name",
         "node",
@@ -92,6 +92,8 @@ fn redact_names(value: Value, key: &str) -> Value {
         "events",
         "event_topics",
         "failover",
+        "gpu",
+        "limited_by",
     ];
     match value {
         Value::Array(entries) => {

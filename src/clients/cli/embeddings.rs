@@ -20,6 +20,7 @@ pub(crate) mod search;
 use std::path::Path;
 
 use dlc_client::registry::TableModel;
+use dlc_client::registry::training;
 use dlc_client::{Client, ClientError, ErrorKind};
 use dlc_datasets::{LABELS_FILE, RecordedJob, SavedTable, TableModelError};
 use dlc_evaluation::{Classes, Obstacle, Origin, RowsSummary};
@@ -35,7 +36,6 @@ use crate::CommandError;
 use crate::error::Failure;
 use crate::jobs::evaluate::LabelledDataset;
 use crate::jobs::infer::UsageError;
-use crate::models::training_data;
 
 /// What the user has said about the model of a table.
 #[derive(Clone, Copy)]
@@ -136,9 +136,9 @@ impl EmbeddingTable {
     /// Returns the addresses of the table and of its dataset, by which a classifier recognizes its
     /// training data.
     pub(crate) fn addresses(&self, client: &mut Client) -> Result<Vec<String>, ClientError> {
-        let mut addresses = vec![training_data::real_path(&self.name)];
+        let mut addresses = vec![training::real_path(&self.name)];
         if let Some(dataset) = self.job.lasting_dataset() {
-            addresses.push(training_data::address(client, dataset)?);
+            addresses.push(training::address(client, dataset)?);
         }
         Ok(addresses)
     }

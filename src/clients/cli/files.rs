@@ -180,6 +180,7 @@ fn describe_repair(under: &UnderReplicated, eta: Option<u64>) -> String {
             let table = tables::table(&["SDFS File Names", "Replicas", "Target"], rows);
             let progress = match eta {
                 Some(seconds) => format!("{}/s, {seconds} s left", DecimalBytes(under.rate)),
+                None if under.rate > 0 => format!("{}/s", DecimalBytes(under.rate)),
                 None => "no replica was completed in the last 10 s".into(),
             };
             format!(

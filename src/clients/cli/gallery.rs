@@ -9,9 +9,10 @@ use dlc_client::ErrorKind;
 use dlc_datasets::{Lookup, SavedTable};
 use dlc_evaluation::Thumbnails;
 use dlc_evaluation::report::render_gallery;
-use dlc_evaluation::tile::Tile;
+use dlc_evaluation::tile::{Tile, predictions};
 use dlc_image::isolated;
 use dlc_model::postprocess;
+use dlc_model::postprocess::class_names::ClassNames;
 use dlc_storage::{ShareError, Shares};
 use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
@@ -66,11 +67,17 @@ impl GalleryArguments {
         let output = find_output(&table)?;
         let schema = postprocess::schema(&output);
         let rows: Vec<Row> = table.newest().read(|reader| reader.rows(&schema)?.collect())?;
+        let predictions = rows.iter().flat_map(|row| predictions(output.kind, &row.outcome));
+        let labels = Vec::from_iter(predictions.map(|(label, _)| label));
+        let names = ClassNames::new(&labels);
         let mut tiles = Vec::new();
         for (row, RowNotes { truth, values, .. }) in rows.into_iter().zip(&notes) {
-            tiles.push(Tile::new(Row { truth: truth.clone(), ..row }, &output).with_values(values));
+            let row = Row { truth: truth.clone(), ..row };
+            tiles.push(Tile::new(row, &output, &names).with_values(values));
         }
         let shares = Shares::of_private_node(&["/".into()]).map_err(GalleryError::Share)?;
+        let pictured = notes.into_iter().zip(&tiles).filter(|(_, tile)| tile.has_picture());
+        let notes = Vec::from_iter(pictured.map(|(notes, _)| notes));
         let mut images =
             NotedImages { notes: notes.into_iter(), shares, lookup: Lookup::default() };
         command_output("", json!({ "html": render_gallery(&mut images, &tiles) }))

@@ -4,7 +4,6 @@
 //! has every node load them.
 
 pub(crate) mod train;
-pub(crate) mod training_data;
 
 use std::path::Path;
 

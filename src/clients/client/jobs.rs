@@ -8,6 +8,7 @@ pub mod prompts;
 pub mod request;
 mod results;
 mod rows;
+mod snapshot;
 pub mod stages;
 mod thumbnails;
 
@@ -28,10 +29,11 @@ use dlc_types::parts::{PartsSpec, RunId};
 use dlc_types::{Digest, JobId};
 
 pub use self::error::ResultsError;
-pub use self::last_rows::RowLimit;
+pub use self::last_rows::{LastRows, RowLimit};
 pub use self::parts::{PartDecoder, decode_tables_with, find_model, find_writers};
 pub use self::results::{IfIncomplete, JobResults, await_summary, results, rows_so_far};
 pub use self::rows::Rows;
+pub use self::snapshot::{PartId, Snapshot, read_classes};
 pub use self::thumbnails::{has_expired, local_thumbnail, thumbnail};
 use crate::datasets::TemporaryDataset;
 use crate::failover::Failover;

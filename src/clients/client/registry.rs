@@ -25,6 +25,7 @@ mod preload;
 pub mod saved_linear_probes;
 mod stored;
 mod table_models;
+pub mod training;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -28,7 +28,7 @@ pub fn evaluate<J: EndedJob>(
     let names = summary.classes.names();
     let mut evaluator = Evaluator::new(MISTAKES_MAX);
     job.for_each_row("evaluate", |row| {
-        if let Some(truth) = row.truth.as_ref().filter(|truth| !truth.trim().is_empty()) {
+        if let Some(truth) = row.true_label() {
             let best = classification::prediction(&row.outcome).ok().flatten();
             evaluator.add(row.image(), names.translate(truth), prediction(best.as_ref()))?;
         }

@@ -10,6 +10,7 @@
 //! | [`report`] | the HTML page of `--report`, in `evaluate`, `infer`, `train`, `search` and `duplicates` |
 //! | [`tile`] | draws one row, and finds its nearest neighbors, for a report or for a job's page |
 //! | [`linear_probe`] | fits a linear probe to labelled embeddings, and validates it |
+//! | `score`, `overlap` | the accuracy that `infer` and a job's page show; whether the model has learned the images |
 //! | `spelling` | finds the label that a user has probably meant |
 
 pub mod classification;
@@ -18,7 +19,9 @@ pub mod duplicates;
 mod job;
 pub mod linear_probe;
 pub mod metrics;
+mod overlap;
 pub mod report;
+mod score;
 mod spelling;
 mod summary;
 #[cfg(test)]
@@ -26,4 +29,6 @@ mod tests;
 pub mod tile;
 
 pub use self::job::{EndedJob, EvaluationError, Thumbnails};
+pub use self::overlap::Overlap;
+pub use self::score::{NoScore, Score};
 pub use self::summary::{Classes, Obstacle, Origin, RowsSummary};

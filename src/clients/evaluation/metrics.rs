@@ -86,6 +86,11 @@ impl Class {
         (self.predicted > 0).then(|| self.correct as f64 / self.predicted as f64)
     }
 
+    /// Returns the number of the class's images that have got a wrong label.
+    pub fn mistakes(&self) -> u64 {
+        self.support - self.correct - self.errors
+    }
+
     /// Returns the recall.
     pub fn recall(&self) -> f64 {
         self.correct as f64 / self.support as f64

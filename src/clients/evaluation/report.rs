@@ -4,6 +4,7 @@
 mod boxes;
 mod duplicates;
 mod embeddings;
+mod errors;
 mod gallery;
 mod hits;
 mod labels;
@@ -35,7 +36,7 @@ use crate::{classification, detection};
 pub fn render<J: EndedJob>(job: &mut J, summary: &RowsSummary) -> Result<String, J::Error> {
     if summary.output.kind == OutputKind::Detection {
         let overview = detection::survey(job, summary)?;
-        return Ok(boxes::render_overview(job, summary, &overview));
+        return boxes::render_overview(job, summary, &overview);
     }
     let Some(evaluation) = classification::evaluate(job, summary)? else {
         let warnings = summary.warnings.clone();

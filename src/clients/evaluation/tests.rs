@@ -1,9 +1,11 @@
 //! Hand-computed cases. `tests/cluster/evaluation.rs` has the comparison with scikit-learn.
 
 use dlc_messages::results::{FileLocation, ResultSummary};
-use dlc_model::postprocess::classification;
+use dlc_model::postprocess::class_names::ClassNames;
+use dlc_model::postprocess::detection::Detections;
+use dlc_model::postprocess::{classification, detection};
 use dlc_types::job::{JobSpec, OutputSpec};
-use dlc_types::model::ModelKey;
+use dlc_types::model::{ModelKey, OutputKind};
 use dlc_types::outcome::Outcome;
 use dlc_types::row::{Row, RowImage};
 use dlc_types::{Digest, JobId, ModelName};
@@ -119,7 +121,8 @@ fn the_directories_of_imagenet_get_an_accuracy() {
         assert_eq!(crate::classification::accuracy(&summary, &evaluation), Some(2.0 / 3.0));
         let counted = classification::accuracy(&summary.output, &rows, &strings(&labels));
         assert_eq!(counted.ratio(), Some(2.0 / 3.0));
-        let is_wrong = |row: Row| Tile::new(row, &summary.output).correction().is_some();
+        let tile = |row| Tile::new(row, &summary.output, &summary.classes.names());
+        let is_wrong = |row| tile(row).to_html(&mut Palette::default()).contains("true:");
         assert_eq!(Vec::from_iter(rows.into_iter().map(is_wrong)), [false, false, true]);
     }
 }
@@ -185,7 +188,9 @@ fn hostile_names_and_labels_stay_text_in_a_report_and_in_a_tile() {
     let mut pages = vec![report::render(&mut rows, &summary).unwrap()];
     assert!(pages[0].contains("Confusion matrix") && !pages[0].contains('\x1b'));
     for row in rows {
-        pages.push(Tile::new(row, &summary.output).to_html(&mut Palette::default()));
+        pages.push(
+            Tile::new(row, &summary.output, &ClassNames::new([])).to_html(&mut Palette::default()),
+        );
     }
     for html in pages {
         assert!(html.contains("&#34;&#39;&#62;&#60;hr&#62;") && !html.contains("<hr"), "{html}");
@@ -221,4 +226,28 @@ fn another_spelling_gets_a_hint_and_another_word_does_not() {
     ] {
         assert_eq!(similar_label(label, &labels), expected, "{label}");
     }
+}
+
+#[test]
+fn a_tile_counts_the_boxes_that_it_does_not_draw() {
+    let person = detection::Detection {
+        label: "person".into(),
+        confidence: 0.9,
+        bounds: [0.0; 4],
+        detail: None,
+        crop: None,
+    };
+    let outcome = detection::row(Detections { width: 9, height: 9, boxes: vec![person; 321] });
+    let output = OutputSpec { kind: OutputKind::Detection, ..OutputSpec::default() };
+    let tile = Tile::new(Row { outcome, ..row("-", "!") }, &output, &ClassNames::new([]));
+    let html = tile.to_html(&mut Palette::default());
+    assert_eq!(html.matches("<rect ").count(), 100);
+    assert!(html.contains("<b>person</b> ×321") && html.contains("100 of 321 boxes"), "{html}");
+}
+
+#[test]
+fn a_report_says_how_many_errors_it_does_not_list() {
+    let html = report::render(&mut vec![row("-", "!"); 50], &summary(50)).unwrap();
+    assert_eq!(html.matches(">not an image<").count(), 48);
+    assert!(html.contains(">50 error rows<") && html.contains("And 2 more."), "{html}");
 }

@@ -4,21 +4,22 @@
 
 mod captions;
 mod figure;
+mod lines;
 mod neighbors;
 
-use dlc_model::postprocess;
 use dlc_model::postprocess::class_names::ClassNames;
 use dlc_model::postprocess::classification::Prediction;
 use dlc_model::postprocess::{classification, detection, maps};
-use dlc_rows::ColumnType;
 use dlc_types::job::OutputSpec;
 use dlc_types::model::OutputKind;
 use dlc_types::outcome::Outcome;
 use dlc_types::row::{Row, RowImage};
+use dlc_types::text::shorten;
 
 use self::figure::Line;
 pub use self::figure::Palette;
 pub(crate) use self::figure::{Figure, Size, Thumbnail};
+use self::lines::{ANSWER_CHARS_MAX, answer_fields, extra_results, first_values};
 pub use self::neighbors::{Coverage, NeighborSearch};
 use crate::detection::{DrawnBox, DrawnImage};
 use crate::metrics::{Mistake, percent};
@@ -26,14 +27,13 @@ use crate::metrics::{Mistake, percent};
 /// The style sheet of tiles. It applies inside an element of the class `tiles`.
 pub const STYLE: &str = include_str!("web/tiles.css");
 
+/// The longer side of a thumbnail in which a page of text can be read, in pixels.
+pub const READABLE_SIDE: u32 = 1_800;
+
 /// Maximum number of labels below an image.
 const LABELS_MAX: usize = 5;
-/// Maximum number of boxes of a row. The most confident boxes are kept.
-const BOXES_MAX: usize = 30;
-/// Maximum length of a value below an image. Longer values, such as raw outputs, are truncated.
-const VALUE_CHARS_MAX: usize = 48;
-/// Maximum length of a field of an answer, which may be the text of a whole page.
-const ANSWER_CHARS_MAX: usize = 4_000;
+/// Maximum number of boxes that are drawn. All boxes are counted.
+const BOXES_MAX: usize = 100;
 
 /// A row, reduced to what a page shows.
 pub struct Tile {
@@ -47,10 +47,12 @@ pub struct Tile {
 
 enum Content {
     Error(String),
-    /// The most confident labels, best first, and the true label if the dataset has labels.
+    /// The error row of a prompt. Its image is shown, because the answer is usually at fault.
+    BadAnswer(String),
+    /// The most confident labels, best first, and the true label if the best is wrong.
     Labels {
         ranking: Vec<Prediction>,
-        truth: Option<String>,
+        correction: Option<String>,
     },
     Detections(DrawnImage),
     /// Detections that were compared with the true boxes.
@@ -67,11 +69,15 @@ enum Content {
 }
 
 impl Tile {
-    /// Reduces a row of a job with this `output`.
-    pub fn new(row: Row, output: &OutputSpec) -> Tile {
+    /// Reduces a row of a job with this `output`. `names` has the classes of its model.
+    pub fn new(row: Row, output: &OutputSpec, names: &ClassNames) -> Tile {
         let image = row.image();
-        let content = Content::read(row, output).unwrap_or_else(Content::Error);
-        Tile::showing(image, content)
+        let values = extra_results(output, &row.outcome);
+        let content = Content::read(row, output, names).unwrap_or_else(|error| {
+            let error = shorten(&error, ANSWER_CHARS_MAX);
+            if output.calls_endpoint() { Content::BadAnswer(error) } else { Content::Error(error) }
+        });
+        Tile { values, ..Tile::showing(image, content) }
     }
 
     fn showing(image: RowImage, content: Content) -> Tile {
@@ -93,8 +99,8 @@ impl Tile {
 
     pub(crate) fn of_mistake(mistake: &Mistake) -> Tile {
         let ranking = vec![(mistake.label.clone(), mistake.confidence)];
-        let truth = Some(mistake.truth.clone());
-        Tile::showing(mistake.image.clone(), Content::Labels { ranking, truth })
+        let correction = Some(mistake.truth.clone());
+        Tile::showing(mistake.image.clone(), Content::Labels { ranking, correction })
     }
 
     /// Shows a mistake without calling the dataset's label true.
@@ -128,29 +134,34 @@ impl Tile {
         &self.neighbors
     }
 
-    /// Returns whether the tile shows an error instead of a thumbnail.
-    pub fn is_error(&self) -> bool {
-        matches!(self.content, Content::Error(_))
+    /// Returns whether the tile has a thumbnail. Most error rows have none.
+    pub fn has_picture(&self) -> bool {
+        !matches!(self.content, Content::Error(_))
     }
 
-    /// Returns the best label of the image, or the label of each detection.
-    pub fn predictions(&self) -> Vec<Prediction> {
-        match &self.content {
-            Content::Labels { ranking, .. } => Vec::from_iter(ranking.first().cloned()),
-            Content::Detections(drawn) | Content::Verdicts(drawn) => {
-                drawn.boxes.iter().filter_map(DrawnBox::prediction).collect()
-            }
-            Content::Error(_) | Content::Map { .. } | Content::Values(_) | Content::Answer(_) => {
-                Vec::new()
-            }
-        }
+    /// Returns whether the tile shows the row of a prompt, whose image may be a text to check.
+    pub(crate) fn is_answer(&self) -> bool {
+        matches!(self.content, Content::Answer(_) | Content::BadAnswer(_))
     }
 
-    /// Returns the true label, if the best label is wrong.
-    pub fn correction(&self) -> Option<&str> {
-        let Content::Labels { ranking, truth: Some(truth) } = &self.content else { return None };
-        let (best, _) = ranking.first()?;
-        (truth != best).then_some(truth)
+    /// Returns the tile and its neighbors with only what [`Tile::image`] and [`Tile::paint`] need,
+    /// or nothing if the tile has no picture.
+    pub fn into_pictures(self) -> Vec<Tile> {
+        let content = match self.content {
+            Content::Error(_) => return Vec::new(),
+            map @ Content::Map { .. } => map,
+            _ => Content::Values(Vec::new()),
+        };
+        let mut pictures = vec![Tile::showing(self.image, content)];
+        pictures.extend(self.neighbors.into_iter().flat_map(Tile::into_pictures));
+        pictures
+    }
+
+    /// Returns the approximate size in bytes of one of [`Tile::into_pictures`].
+    pub fn picture_bytes(&self) -> usize {
+        let map =
+            if let Content::Map { outcome, .. } = &self.content { outcome.bytes() } else { 0 };
+        size_of::<Tile>() + self.image.file.len() + map
     }
 
     /// Paints the row's segmentation, matte or depth map, if any, on its JPEG `thumbnail`.
@@ -170,7 +181,7 @@ impl Tile {
 
 impl Content {
     /// Returns what to show of a row, or the message of an error row.
-    fn read(row: Row, output: &OutputSpec) -> Result<Content, String> {
+    fn read(row: Row, output: &OutputSpec, names: &ClassNames) -> Result<Content, String> {
         row.outcome.row()?;
         let kind = output.kind;
         Ok(match kind {
@@ -180,15 +191,14 @@ impl Content {
                     ranking.extend(classification::prediction(&row.outcome)?);
                 }
                 ranking.truncate(LABELS_MAX);
-                let names = ClassNames::new(ranking.iter().map(|(label, _)| label));
-                let truth = row.truth.filter(|truth| !truth.trim().is_empty());
-                let truth = truth.map(|truth| names.translate(&truth).into());
-                Content::Labels { ranking, truth }
+                let correction =
+                    ranking.first().and_then(|(best, _)| correction(&row, best, names));
+                Content::Labels { correction: correction.map(String::from), ranking }
             }
             OutputKind::Detection => {
-                let mut detections = detection::of_row(&row.outcome)?;
-                detections.boxes.truncate(BOXES_MAX);
-                Content::Detections(DrawnImage::new(row.image(), &detections, f32::MIN))
+                let detections = detection::of_row(&row.outcome)?;
+                let image = DrawnImage::new(row.image(), &detections, f32::MIN);
+                Content::Detections(image.limited_to(BOXES_MAX))
             }
             OutputKind::Segmentation => {
                 let lines = maps::legend(&row.outcome).into_iter().map(Line::of_area).collect();
@@ -206,36 +216,19 @@ impl Content {
     }
 }
 
-/// Returns the start of the JSON value of each column, except for PNG and struct columns.
-fn first_values(output: &OutputSpec, outcome: &Outcome) -> Vec<Line> {
-    let schema = postprocess::schema(output);
-    let row = dlc_rows::row_json("", outcome, None, &schema).unwrap_or_default();
-    let mut lines = Vec::new();
-    for column in &schema.columns {
-        if matches!(column.kind, ColumnType::Png | ColumnType::Struct(_)) {
-            continue;
-        }
-        lines.push(Line::new(
-            &column.name,
-            shorten(&row[&column.name].to_string(), VALUE_CHARS_MAX),
-        ));
+/// Returns the best label of a classifier's row, or the label of each box in a detector's row.
+pub fn predictions(kind: OutputKind, outcome: &Outcome) -> Vec<Prediction> {
+    if kind.is_classifier() {
+        return Vec::from_iter(classification::prediction(outcome).ok().flatten());
     }
-    lines
+    if kind != OutputKind::Detection {
+        return Vec::new();
+    }
+    let boxes = detection::of_row(outcome).into_iter().flat_map(|found| found.boxes);
+    boxes.filter_map(|found| DrawnBox::new(found).prediction()).collect()
 }
 
-/// Returns each field of an answer. Texts are shown as they are, and other values as JSON.
-fn answer_fields(output: &OutputSpec, outcome: &Outcome) -> Vec<Line> {
-    let row =
-        dlc_rows::row_json("", outcome, None, &postprocess::schema(output)).unwrap_or_default();
-    let mut lines = Vec::new();
-    for (name, _) in &output.answer {
-        let text = row[name].as_str().map_or_else(|| row[name].to_string(), String::from);
-        lines.push(Line::new(name, shorten(&text, ANSWER_CHARS_MAX)));
-    }
-    lines
-}
-
-fn shorten(text: &str, chars_max: usize) -> String {
-    let start = String::from_iter(text.chars().take(chars_max));
-    if start == text { start } else { start + "…" }
+/// Returns the model's name for the true label of `row`, if that differs from the `predicted` one.
+pub fn correction<'a>(row: &'a Row, predicted: &str, names: &'a ClassNames) -> Option<&'a str> {
+    Some(names.translate(row.true_label()?)).filter(|truth| *truth != predicted)
 }

@@ -43,10 +43,12 @@ const ASSETS: &[Asset] = assets![
     "dashboard/style.css",
     "job/actions.js",
     "job/details.js",
+    "job/filters.js",
     "job/page.js",
     "job/results.js",
     "job/style.css",
     "job/tiles.js",
+    "job/viewer.js",
 ];
 
 /// A style sheet or an ES module. Assets hold no secrets, and are served without a token.

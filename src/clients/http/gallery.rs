@@ -1,96 +1,78 @@
-//! `/api/jobs/ID/gallery` and `/api/jobs/ID/images/ROW`: the latest rows of a job, and their
-//! images.
+//! `/api/jobs/ID/gallery` and `/api/jobs/ID/images/ROW`: a page of a job's rows, the figures of all
+//! its rows, and the images of those that were shown.
+//!
+//! The rows are read one part at a time, newest first. A request reads for a bounded time, and the
+//! next one continues. The counts of each part are remembered, so paging reads only the parts that
+//! have the page's rows.
 //!
 //! A request never names a file. `ROW` identifies a row that the gallery has read from the job's
 //! results, so no other image can be reached.
 
-mod sample;
-
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+mod census;
+mod filter;
+mod page;
+mod pictures;
+mod source;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use dlc_client::{Client, jobs};
-use dlc_evaluation::tile::Palette;
+use dlc_evaluation::tile::READABLE_SIDE;
 use dlc_os::small_lru::SmallLru;
 use dlc_types::JobId;
-use parking_lot::Mutex;
 use serde_json::Value;
 
-pub(crate) use self::sample::Filter;
-use self::sample::Sample;
+pub(crate) use self::filter::Filter;
+use self::page::JobPages;
+pub(crate) use self::page::Query;
+use self::pictures::Pictures;
 use crate::HttpError;
 
-/// The number of jobs whose latest rows are cached.
+/// The number of jobs whose counts and pictures are remembered.
 const JOBS_MAX: usize = 8;
-/// Minimum time for which a sample of rows is cached. A sample that was slow to read is cached for
-/// [`IDLE_FACTOR`] times as long as the read took.
-const FRESH_TIME_MIN: Duration = Duration::from_secs(1);
-const IDLE_FACTOR: u32 = 10;
-/// The longer side of a thumbnail, in pixels. A click enlarges it.
-const IMAGE_SIDE: u32 = 640;
+/// The longer side of the thumbnail in a tile, in pixels.
+const TILE_SIDE: u32 = 640;
 /// The number of images that are read and decoded at once.
 const DECODERS: usize = 3;
 
-/// A cache of the latest rows (a *sample*) of each job that somebody is viewing.
+/// Where a page shows an image.
+#[derive(Clone, Copy)]
+pub(crate) enum ImageSize {
+    Tile,
+    Enlarged,
+}
+
+/// What the server knows of the jobs that somebody is viewing.
 pub(crate) struct Gallery {
-    /// The cached samples, by job. A request holds the job's lock while it refreshes a sample.
-    jobs: SmallLru<JobId, Samples, JOBS_MAX>,
+    /// A request holds the job's lock while it reads rows.
+    pages: SmallLru<JobId, JobPages, JOBS_MAX>,
+    pictures: SmallLru<JobId, Pictures, JOBS_MAX>,
     /// A semaphore: it has one message per busy decoder.
     decoders: (Sender<()>, Receiver<()>),
 }
 
-#[derive(Default)]
-struct Samples {
-    latest: Option<Arc<Sample>>,
-    /// The sample before the latest, kept because a browser may still be loading its images.
-    previous: Option<Arc<Sample>>,
-    fresh_until: Option<Instant>,
-    /// Outlives the samples, because a page keeps the tiles that it has got from earlier samples.
-    palette: Palette,
-}
-
-impl Samples {
-    fn refresh(&mut self, client: &mut Client, job: JobId) -> Result<Arc<Sample>, HttpError> {
-        let started = Instant::now();
-        if let Some(latest) = &self.latest
-            && Some(started) < self.fresh_until
-        {
-            return Ok(latest.clone());
-        }
-        let sample = Arc::new(Sample::read(client, job)?);
-        self.previous = self.latest.replace(sample.clone());
-        self.fresh_until =
-            Some(Instant::now() + FRESH_TIME_MIN.max(IDLE_FACTOR * started.elapsed()));
-        Ok(sample)
-    }
-
-    fn containing(&self, row: &str) -> Option<Arc<Sample>> {
-        self.latest
-            .iter()
-            .chain(&self.previous)
-            .find(|sample| sample.tile_of(row).is_some())
-            .cloned()
-    }
-}
-
 impl Gallery {
     pub(crate) fn new() -> Gallery {
-        Gallery { jobs: SmallLru::default(), decoders: bounded(DECODERS) }
+        let decoders = bounded(DECODERS);
+        Gallery { pages: SmallLru::default(), pictures: SmallLru::default(), decoders }
     }
 
-    /// Returns the label distribution of the job's latest rows, and the rows that pass `filter`.
+    /// Returns the figures of the job's rows, and the page of them that `query` asks for.
     pub(crate) fn describe(
         &self,
         client: &mut Client,
         job: JobId,
-        filter: &Filter,
+        query: &Query,
     ) -> Result<Value, HttpError> {
-        let samples = self.samples_of(job);
-        let sample = samples.lock().refresh(client, job)?;
-        let mut description = sample.describe(filter, &mut samples.lock().palette);
-        description["images_expired"] = sample.have_images_expired(client).into();
-        Ok(description)
+        let pages = self.pages.get_or_insert_with(job, |_| JobPages::default());
+        let mut page = pages.lock().read(client, job, query)?;
+        let pictured = page.tiles.iter().find(|tile| tile.has_picture());
+        let is_expired = pictured.zip(page.location.as_ref()).is_some_and(|(tile, location)| {
+            jobs::has_expired(client, location, &tile.image().file)
+        });
+        page.json["images_expired"] = is_expired.into();
+        let pictures = self.pictures.get_or_insert_with(job, |_| Pictures::default());
+        pictures.lock().add(page.location, page.tiles);
+        Ok(page.json)
     }
 
     /// Returns a JPEG thumbnail of a row's image, with any segmentation, matte or depth map drawn
@@ -100,19 +82,23 @@ impl Gallery {
         client: &mut Client,
         job: JobId,
         row: &str,
+        size: ImageSize,
     ) -> Result<Vec<u8>, HttpError> {
-        let unknown = || {
-            HttpError::new(404, "not_found", format!("the gallery of job {job} has no such row"))
+        let pictures = self.pictures.get_or_insert_with(job, |_| Pictures::default());
+        let Some((location, tile)) = pictures.lock().find(row) else {
+            let reason = format!("the gallery of job {job} has shown no such row: reload the page");
+            return Err(HttpError::new(404, "not_found", reason));
         };
-        let sample = self.samples_of(job).lock().containing(row).ok_or_else(unknown)?;
-        let tile = sample.tile_of(row).ok_or_else(unknown)?;
-        let location = sample.location.as_ref().ok_or_else(unknown)?;
+        let side = match size {
+            ImageSize::Tile => TILE_SIDE,
+            ImageSize::Enlarged => READABLE_SIDE,
+        };
         let (busy, done) = &self.decoders;
         busy.send(()).expect("the gallery has the receiver");
-        let jpeg = jobs::thumbnail(client, location, tile.image(), IMAGE_SIDE);
+        let jpeg = jobs::thumbnail(client, &location, tile.image(), side);
         let jpeg = jpeg.map(|jpeg| tile.paint(jpeg));
         done.recv().expect("the gallery has the sender");
-        if jpeg.is_err() && sample.have_images_expired(client) {
+        if jpeg.is_err() && jobs::has_expired(client, &location, &tile.image().file) {
             return Err(HttpError::new(
                 404,
                 "images_expired",
@@ -120,9 +106,5 @@ impl Gallery {
             ));
         }
         jpeg.map_err(|error| HttpError::new(404, "image_unavailable", error))
-    }
-
-    fn samples_of(&self, job: JobId) -> Arc<Mutex<Samples>> {
-        self.jobs.get_or_insert_with(job, |_| Samples::default())
     }
 }

@@ -19,7 +19,6 @@ use dlc_rows::{TableError, TableFormat, TableLayout, TableWriter};
 use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
 use dlc_types::job::IdempotencyKey;
-use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::source::address::normalize_root;
 use dlc_types::source::scheme::{SchemeError, check_scheme};
 use dlc_types::{Digest, JobId, ModelName};
@@ -27,7 +26,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::gallery::Filter;
+use crate::gallery::{Filter, ImageSize, Query};
 use crate::message::{Method, Request};
 use crate::{HttpError, openapi};
 
@@ -71,6 +70,8 @@ enum JobsError {
     EmptyKey,
     #[error("below must be a number from 0 to 1")]
     InvalidBelow,
+    #[error("{0} must be a number of rows")]
+    InvalidCount(&'static str),
     #[error(
         "labels need the model's checkpoint and perhaps Python, which the server never starts: \
          submit the job with `dlc infer --labels`"
@@ -114,9 +115,9 @@ pub(crate) enum JobRoute {
     Submit,
     Status(JobId),
     Control(JobId, JobControl),
-    Gallery(JobId, Filter),
+    Gallery(JobId, Query),
     /// The thumbnail of the gallery's row with this id.
-    Image(JobId, String),
+    Image(JobId, String, ImageSize),
     Results(TableRequest),
 }
 
@@ -136,10 +137,12 @@ impl JobRoute {
             (Method::Post, [job, "pause"]) => JobRoute::Control(id(job)?, JobControl::Pause),
             (Method::Post, [job, "resume"]) => JobRoute::Control(id(job)?, JobControl::Resume),
             (Method::Get | Method::Head, [job, "gallery"]) => {
-                JobRoute::Gallery(id(job)?, gallery_filter(request)?)
+                JobRoute::Gallery(id(job)?, gallery_query(request)?)
             }
             (Method::Get | Method::Head, [job, "images", row]) => {
-                JobRoute::Image(id(job)?, row.to_string())
+                let size =
+                    request.parameter("large").map_or(ImageSize::Tile, |_| ImageSize::Enlarged);
+                JobRoute::Image(id(job)?, row.to_string(), size)
             }
             (Method::Get | Method::Head, [job, file]) if file.starts_with("results.") => {
                 let format = TableFormat::of_path(file.as_ref());
@@ -156,11 +159,20 @@ impl JobRoute {
     }
 }
 
-fn gallery_filter(request: &Request) -> Result<Filter, JobsError> {
+fn gallery_query(request: &Request) -> Result<Query, JobsError> {
     let below = request.parameter("below").map(parse_threshold).transpose();
     let below = below.map_err(|_| JobsError::InvalidBelow)?;
-    let label = request.parameter("label").map(Into::into);
-    Ok(Filter { label, below, wants_mistakes: request.parameter("mistakes").is_some() })
+    let filter = Filter {
+        label: request.parameter("label").map(Into::into),
+        below,
+        wants_mistakes: request.parameter("mistakes").is_some(),
+        wants_errors: request.parameter("errors").is_some(),
+    };
+    let count = |name| {
+        let count = request.parameter(name).map(str::parse).transpose();
+        count.map_err(|_| JobsError::InvalidCount(name))
+    };
+    Ok(Query { filter, skip: count("skip")?.unwrap_or(0), of: count("of")? })
 }
 
 fn if_incomplete(request: &Request) -> Result<IfIncomplete, JobsError> {
@@ -289,7 +301,6 @@ pub(crate) fn status(client: &mut Client, job: JobId) -> Result<Value, HttpError
 }
 
 fn describe(summary @ JobSummary { info, stats, .. }: &JobSummary) -> Value {
-    let progress = info.parts.as_ref().map(|(_, progress)| progress);
     json!({
         "job": info.job,
         "model": info.model,
@@ -308,10 +319,11 @@ fn describe(summary @ JobSummary { info, stats, .. }: &JobSummary) -> Value {
         "skipped": info.skipped,
         "column": info.column,
         "rate_10s": stats.rate_10s,
-        "accuracy": info.accuracy.as_ref().and_then(Accuracy::ratio),
+        "accuracy": summary.accuracy(),
         "problem": info.problem,
         "out": info.parts.as_ref().map(|(parts, _)| &parts.root),
-        "unchanged": progress.map_or(0, |progress| progress.kept_rows()),
+        "moved_to": summary.rows_moved_to,
+        "unchanged": info.unchanged(),
         "stale": info.run().map_or(0, |run| run.stale.total()),
         "vanished": info.run().map_or(0, |run| run.vanished),
         "removed": info.run().map_or(0, |run| run.removed),

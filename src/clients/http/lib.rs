@@ -10,7 +10,7 @@
 //! | `auth`, `web/api.js` | client authentication, and server authentication for the dashboard |
 //! | `routes`, `metrics` | the read-only `GET` endpoints |
 //! | `jobs`, `openapi` | `/api/jobs`, and the description of the API |
-//! | `gallery` | the latest rows of a job, and their images |
+//! | `gallery` | the pages of a job's rows, their figures and their images |
 //! | `assets`, `templates/`, `web/` | the dashboard and its static assets |
 
 mod admission;

@@ -181,11 +181,11 @@ impl Server {
             (Some(JobRoute::Control(job, control)), _) => {
                 json(jobs::control(client, job, control)?)
             }
-            (Some(JobRoute::Gallery(job, filter)), _) => {
-                json(self.gallery.describe(client, job, &filter)?)
+            (Some(JobRoute::Gallery(job, query)), _) => {
+                json(self.gallery.describe(client, job, &query)?)
             }
-            (Some(JobRoute::Image(job, row)), _) => {
-                let jpeg = self.gallery.image(client, job, &row)?;
+            (Some(JobRoute::Image(job, row, size)), _) => {
+                let jpeg = self.gallery.image(client, job, &row, size)?;
                 Response::new(200, "image/jpeg", jpeg)
             }
             (None, Method::Post) => {

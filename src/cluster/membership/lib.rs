@@ -89,7 +89,12 @@ pub(crate) const UPDATES_MAX: usize = 8192;
 /// detected again later.
 const DIVERGENT_VIEWS_MAX: usize = 64;
 /// The member list of a node that is not a member.
-static EMPTY_VIEW: View = View { revision: 0, members: BTreeMap::new(), failed: BTreeSet::new() };
+static EMPTY_VIEW: View = View {
+    revision: 0,
+    members: BTreeMap::new(),
+    failed: BTreeSet::new(),
+    stopped: BTreeSet::new(),
+};
 
 /// Identifies a request-response exchange over TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -120,6 +120,12 @@ impl MemberTable {
         if member.state == MemberState::Suspect {
             accusers.insert(by.clone());
         }
+        // A member reports its own failure only when it is stopped on request.
+        if member.state == MemberState::Failed && by == node {
+            self.view.stopped.insert(node.clone());
+        } else {
+            self.view.stopped.remove(&node);
+        }
         let old = self.records.get(&node);
         let record = MemberRecord {
             member: member.clone(),
@@ -167,6 +173,7 @@ impl MemberTable {
             }
             self.tombstones.pop_first();
             self.view.failed.remove(&node);
+            self.view.stopped.remove(&node);
             if let Some(record) = self.records.remove(&node) {
                 self.tags.remove(&SenderTag::of(&record.member.server_id()));
             }

@@ -27,8 +27,8 @@ pub use self::members::{
 pub use self::models::{LocalModel, LocalWeights, ModelDevice, PublishedModel};
 pub use self::refusal::Refusal;
 pub use self::replicas::{
-    LOST_REPLICAS_MAX, LostReplicas, ShardReplicas, StoredVersion, UNDER_REPLICATED_MAX,
-    UnderReplicated, UnderReplicatedFile, Verified,
+    EndedRepair, LOST_REPLICAS_MAX, LostReplicas, ShardReplicas, StoredVersion,
+    UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile, Verified,
 };
 use crate::datasets::{DatasetInfo, DatasetPage};
 use crate::frame::FRAME_MAX;

@@ -136,7 +136,9 @@ impl From<JobCommandV5> for Change {
             Writer { job, generation, event } => JobCommand::Writer { job, generation, event },
             DropHeldRows { job, node, inputs } => JobCommand::DropHeldRows { job, node, inputs },
             AddSplits(splits) => JobCommand::AddSplits(splits),
-            FreeRows { job, moved_to } => JobCommand::FreeRows { job, moved_to },
+            FreeRows { job, moved_to } => {
+                JobCommand::FreeRows { job, moved_to, sample: Vec::new() }
+            }
             Release(job) => return Change::Migrated(MigratedChange::Release(job)),
         })
     }

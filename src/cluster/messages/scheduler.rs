@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::migrations::InputRefV1;
 use dlc_types::calls::{CallReport, Usage};
-use dlc_types::encoding::stored::converted;
+use dlc_types::encoding::stored::{converted, since};
 use dlc_types::failure::LoadFailure;
 use dlc_types::input_result::InputFailure;
 use dlc_types::job::{Decoding, JobSpec, OutputSpec};
@@ -24,6 +24,7 @@ use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
 use dlc_types::outcome::{Outcome, RowBytes};
 use dlc_types::parts::{InspectionRequest, WriterStatus};
+use dlc_types::row::Row;
 use dlc_types::source::listing::{Access, ListedPage};
 use dlc_types::source::omissions::Tally;
 use dlc_types::{
@@ -190,6 +191,9 @@ pub enum JobCommand {
         job: JobId,
         /// Where the rows went, as text for whoever asks for them: usually the path of a file.
         moved_to: String,
+        /// The last rows, which the job's page goes on showing.
+        #[serde(deserialize_with = "since::<6, _, _>")]
+        sample: Vec<Row>,
     },
 }
 

@@ -21,7 +21,7 @@ const MARKS_MAX: usize = 200;
 /// The samples and the marks of a [`RateChart`], each oldest first.
 #[derive(Default)]
 pub(crate) struct RateHistory {
-    samples: VecDeque<(Time, JobId, f64)>,
+    samples: VecDeque<(Time, JobId, RateSample)>,
     marks: VecDeque<(Time, MarkKind, NodeId)>,
     next_sample: Time,
     /// The last node that was known as the coordinator.
@@ -38,17 +38,19 @@ impl RateHistory {
         self.next_sample = now + SAMPLE_PERIOD;
         let running = jobs.unfinished().filter(|job| job.status(false) == JobStatus::InProgress);
         for job in running.take(JOBS_MAX) {
-            let rate = job.recent_rate(uptime) / f64::from(job.spec.weight);
-            self.samples.push_back((now, job.id, rate));
+            let rate = job.recent_rate(uptime);
+            let sample = RateSample { age_ms: 0, rate, weight: job.spec.weight };
+            self.samples.push_back((now, job.id, sample));
         }
         while self.samples.pop_front_if(|(at, ..)| now.since(*at) > WINDOW).is_some() {}
         while self.marks.pop_front_if(|(at, ..)| now.since(*at) > WINDOW).is_some() {}
     }
 
-    /// Marks the members of the `earlier` view that have failed according to the new `view`.
+    /// Marks the members of the `earlier` view that have failed or stopped in the new `view`.
     pub(crate) fn handle_view(&mut self, now: Time, earlier: &View, view: &View) {
         for node in view.failed.iter().filter(|node| earlier.members.contains_key(*node)) {
-            self.mark(now, MarkKind::Failure, node);
+            let kind = if view.stopped.contains(node) { MarkKind::Stop } else { MarkKind::Failure };
+            self.mark(now, kind, node);
         }
     }
 
@@ -71,8 +73,8 @@ impl RateHistory {
     pub(crate) fn chart(&self, now: Time) -> RateChart {
         let age_ms = |at: Time| now.since(at).as_millis() as u64;
         let mut chart = RateChart::default();
-        for &(at, job, rate) in &self.samples {
-            chart.jobs.entry(job).or_default().push(RateSample { age_ms: age_ms(at), rate });
+        for &(at, job, sample) in &self.samples {
+            chart.jobs.entry(job).or_default().push(RateSample { age_ms: age_ms(at), ..sample });
         }
         for (at, kind, node) in &self.marks {
             chart.marks.push(Mark { age_ms: age_ms(*at), kind: *kind, node: node.clone() });

@@ -326,9 +326,9 @@ impl ReplicatedState {
                     let _ = self.jobs.control(job, JobControl::Cancel);
                 }
             }
-            JobCommand::FreeRows { job, moved_to } => {
+            JobCommand::FreeRows { job, moved_to, sample } => {
                 self.apply_catalog(&CatalogCommand::Delete(vec![FileName::for_job_results(job)]))?;
-                self.jobs.record_freed_rows(job, moved_to);
+                self.jobs.record_freed_rows(job, moved_to, sample);
             }
             JobCommand::Completed { job, at, summary } => self.complete(job, at, summary),
             JobCommand::Writer { job, generation, event } => {
@@ -649,7 +649,7 @@ mod tests {
         let mut state = populated_state();
         let job = submit(&mut state);
         let file = FileName::for_job_results(job);
-        let free = JobCommand::FreeRows { job, moved_to: "/rows.csv".into() };
+        let free = JobCommand::FreeRows { job, moved_to: "/rows.csv".into(), sample: Vec::new() };
         assert_eq!(state.apply_job(free.clone()), Err(Refusal::JobRunning(job)));
         assert_eq!(state.explain_missing(&file), Refusal::NotFound(file.clone()));
         end(&mut state, job);

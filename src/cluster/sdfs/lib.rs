@@ -43,6 +43,7 @@ pub mod local_replicas;
 pub mod pending_uploads;
 pub(crate) mod placement;
 pub mod planner;
+pub mod repair_progress;
 mod transfers;
 pub mod upload;
 

@@ -21,12 +21,13 @@ use dlc_messages::sdfs::ReplicaChange;
 use dlc_messages::timeouts::DETECTION_MAX;
 use dlc_types::failpoints::Failpoint;
 use dlc_types::{
-    Blob, BlobId, DiskState, Health, LocatedBlob, Member, REPLICAS, ServerId, SlidingWindowRate,
-    Time, UploadedFile, View, failpoints, is_shorter,
+    Blob, BlobId, DiskState, Health, LocatedBlob, Member, REPLICAS, ServerId, Time, UploadedFile,
+    View, failpoints, is_shorter,
 };
 
 use crate::catalog::{Catalog, VersionRecord};
 use crate::placement::{Candidates, Preference, Ring};
+use crate::repair_progress::RepairProgress;
 use crate::transfers::{Load, TransferState, TransferTable};
 
 /// Maximum number of blobs in flight to one member for repair. Each pull has fixed costs: its
@@ -116,14 +117,13 @@ pub struct Planner {
     /// The members that are avoided for a failing disk, each with the catalog's newest blob when
     /// the failure began (`None` if there was none). Repair sends them no newer blobs.
     failing: BTreeMap<ServerId, Option<BlobId>>,
-    /// Throughput of completed repairs, in bytes.
-    repair_throughput: SlidingWindowRate,
+    repairs: RepairProgress,
 }
 
 impl Planner {
-    /// Returns the recent repair throughput in bytes per second.
-    pub fn repair_rate(&self, now: Time) -> u64 {
-        self.repair_throughput.rate(self.repair_throughput.oldest_bucket(), now.millis()) as u64
+    /// Returns how the repairs of this term have progressed.
+    pub fn repairs(&self) -> &RepairProgress {
+        &self.repairs
     }
 
     /// Returns when to call [`Planner::handle_timeout`] and [`Planner::plan`] next.
@@ -503,7 +503,7 @@ impl Planner {
         let lost = servers_in(TransferState::Lost);
         let counted: Vec<&ServerId> = self.counted_holders(record, view).collect();
         let remove: Vec<ServerId> = if !add.is_empty() {
-            self.repair_throughput.add(now.millis(), record.blob.bytes * add.len() as u64);
+            self.repairs.record(now, add.len() as u64, record.blob.bytes);
             self.transfers.remove_if(blob, |_, state| state == TransferState::Stored);
             // New replicas replace those of dead members.
             let dead = record.replicas.iter().filter(|replica| view.live_member(replica).is_none());

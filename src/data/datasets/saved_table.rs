@@ -61,6 +61,8 @@ pub struct RecordedJob {
     pub digest: Option<String>,
     /// The classes of the model.
     pub classes: Option<Vec<String>>,
+    /// The start of the prompt.
+    pub prompt: Option<String>,
     /// The highest `--threshold` of any run.
     pub threshold: Option<f32>,
     /// The value of `--classes`.
@@ -153,6 +155,7 @@ impl SavedTable {
         let mut job = RecordedJob {
             model: metadata.get("model").cloned(),
             digest: metadata.get("digest").cloned(),
+            prompt: metadata.get("prompt").cloned(),
             classes: list_of("dlc.labels"),
             kept_classes: list_of("classes").unwrap_or_default(),
             output: Vec::from_iter(metadata.get("output").cloned()),

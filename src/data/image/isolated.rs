@@ -30,7 +30,9 @@ use crate::view::View;
 /// The argument after `--sandbox` that starts a confined subprocess which calls [`serve_request`]
 /// on each request.
 pub const WORKLOAD: &str = "decode";
-const THUMBNAIL_SIDE_MAX: u32 = 1_024;
+const THUMBNAIL_SIDE_MAX: u32 = 2_048;
+/// A small image is enlarged up to this side, so that a map can be painted on it.
+const ENLARGED_SIDE_MAX: u32 = 640;
 pub(crate) const THUMBNAIL_QUALITY: u8 = 80;
 
 /// The sandboxes that no thread is using.
@@ -41,9 +43,9 @@ static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
 pub(crate) enum Request {
     /// The image, preprocessed for this model input.
     View(InputSpec),
-    /// The image, resized to a thumbnail. It is decoded with the higher size limit of images that
-    /// are cut into tiles.
-    Thumbnail(InputSpec),
+    /// The image, resized to a thumbnail with this longer side. It is decoded with the higher size
+    /// limit of images that are cut into tiles.
+    Thumbnail(u32),
     /// All pixels of the image, at full size.
     Pixels,
 }
@@ -163,23 +165,17 @@ pub(crate) fn parse_view(response: &[u8], input: &InputSpec) -> Option<View> {
 }
 
 /// Returns an upright, uncropped JPEG of an image file, whose longer side has about `side` pixels.
-/// The thumbnail has none of the file's metadata. As for [`prepare`], the running executable must
-/// handle `--sandbox decode`.
+/// No image is enlarged beyond 640 pixels. The thumbnail has none of the file's metadata. As for
+/// [`prepare`], the running executable must handle `--sandbox decode`.
 ///
 /// # Errors
 /// As for [`prepare`].
 pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
     let side = side.clamp(1, THUMBNAIL_SIDE_MAX);
-    let input = InputSpec {
-        channels: 3,
-        height: side,
-        width: side,
-        fit: Fit::Variable,
-        modes: Modes::ON_WHITE,
-        prefers_reduced_scale: true,
-        ..InputSpec::default()
-    };
-    let response = request(&Request::Thumbnail(input.clone()), file)?;
+    let response = request(&Request::Thumbnail(side), file)?;
+    let (geometry, _) =
+        split_header::<Geometry>(&response).ok_or(SandboxError::MalformedMessage)?;
+    let input = thumbnail_input(side, geometry.size());
     let view = parse_view(&response, &input).ok_or(SandboxError::MalformedMessage)?;
     let InputImage { layout, bytes } = view.image;
     let size = (layout.width, layout.height);
@@ -188,6 +184,20 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
         Samples::Floats => None,
     };
     Ok(to_jpeg(image.ok_or(SandboxError::MalformedMessage)?, THUMBNAIL_QUALITY))
+}
+
+/// Describes the thumbnail with the longer `side` of an image of this size.
+fn thumbnail_input(side: u32, (width, height): (u32, u32)) -> InputSpec {
+    let side = side.min(width.max(height).max(ENLARGED_SIDE_MAX));
+    InputSpec {
+        channels: 3,
+        height: side,
+        width: side,
+        fit: Fit::Variable,
+        modes: Modes::ON_WHITE,
+        prefers_reduced_scale: true,
+        ..InputSpec::default()
+    }
 }
 
 /// Sends `request` and `file` to a sandbox, and retries once if the sandbox dies or is broken.
@@ -239,8 +249,11 @@ pub fn serve_request(request: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let file = convert(file)?;
     let view = match request {
         Request::View(input) => crate::prepare(&file, &input)?,
-        Request::Thumbnail(input) => {
-            decode_for(&file, &[&input], TILED_PIXELS_MAX)?.into_view(&input)?
+        Request::Thumbnail(side) => {
+            let largest = thumbnail_input(side, (side, side));
+            let decoded = decode_for(&file, &[&largest], TILED_PIXELS_MAX)?;
+            let input = thumbnail_input(side, decoded.original_size);
+            decoded.into_view(&input)?
         }
         Request::Pixels => return Ok(encode_pixels(crate::decode(&file)?)?),
     };

@@ -18,7 +18,7 @@ use dlc_types::row::Row;
 use dlc_types::source::kept::KeptType;
 use parquet::errors::ParquetError;
 
-use self::conversion::convert;
+use self::conversion::convert_cell;
 pub use self::embeddings::EmbeddingRow;
 pub use self::file::TableFile;
 use self::records::Header;
@@ -182,7 +182,7 @@ fn to_row<'a>(schema: &'a Schema, record: &[Value]) -> Result<Row, &'a str> {
             let mut values = Vec::new();
             for (column, value) in schema.columns.iter().zip(results) {
                 values.resize(values.len().max(column.position + 1), Value::Null);
-                values[column.position] = convert(&column.kind, value).ok_or(&*column.name)?;
+                values[column.position] = convert_cell(column, value).ok_or(&*column.name)?;
             }
             Record(values).encode()
         }

@@ -73,12 +73,22 @@ pub struct Column {
     pub is_exact: bool,
     /// Whether the column lists the boxes of a detector, each of which gets a line in CSV.
     pub has_boxes: bool,
+    /// Whether a reader takes a value of any type for this column of texts, and gives it as JSON.
+    pub is_untyped: bool,
 }
 
 impl Column {
     /// Creates a column that is not a top-k ranking.
     pub fn new(name: &str, position: usize, kind: ColumnType) -> Column {
-        Column { name: name.into(), position, kind, ranks: None, is_exact: false, has_boxes: false }
+        Column {
+            name: name.into(),
+            position,
+            kind,
+            ranks: None,
+            is_exact: false,
+            has_boxes: false,
+            is_untyped: false,
+        }
     }
 
     /// Returns the CSV columns of a top-k ranking after its best entry, such as `label2`. Each has

@@ -217,6 +217,7 @@ impl<W: Write> TableWriter<W> {
     /// job has them: `threshold`, the JSON list `classes`, and the name of the selected `output`.
     /// `kept_embedding` says that the column `embedding` is the dataset's, and not the model's.
     pub fn record_options(&mut self, output: &OutputSpec) {
+        self.record_prompt(output);
         let Encoder::Parquet(encoder) = &mut self.encoder else { return };
         if let Some(threshold) = output.threshold {
             encoder.annotate("threshold", threshold);
@@ -229,6 +230,15 @@ impl<W: Write> TableWriter<W> {
         }
         if let [selected] = &output.outputs[..] {
             encoder.annotate("output", &selected.name);
+        }
+    }
+
+    /// Records the start of the job's `prompt`, if it has one, in the metadata of a Parquet file.
+    pub fn record_prompt(&mut self, output: &OutputSpec) {
+        if let Encoder::Parquet(encoder) = &mut self.encoder
+            && let Some(prompt) = &output.prompt
+        {
+            encoder.annotate("prompt", prompt);
         }
     }
 

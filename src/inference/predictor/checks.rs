@@ -163,7 +163,8 @@ impl CandidateChecks {
             && has_matrix_units
             // LeNet's matrices are too small for them.
             && model.manifest.architecture != Architecture::Lenet;
-        ArithmeticChoice { arithmetic, reasons, could_gain_from_half }
+        let gpu = self.is_on_gpu(model).then(|| model.placement().description.clone());
+        ArithmeticChoice { arithmetic, reasons, could_gain_from_half, gpu }
     }
 
     /// Returns whether `model` has started on GPUs, and this job has not turned to the CPU.

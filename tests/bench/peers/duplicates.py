@@ -38,7 +38,7 @@ def normalized(vectors: Any) -> Any:
 
 
 def write_table() -> None:
-    """Writes `table.parquet`, in which row N + ROWS / 2 is a copy of row N, for N below `COPIES`."""
+    """Writes `table.parquet`, in which row N + ROWS / 2 copies row N, for N below `COPIES`."""
     generator = np.random.default_rng(0)
     scales = np.arange(1, LENGTH + 1, dtype=np.float32) ** -0.5
 

@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
+use crate::encoding::stored::since;
 
 /// The number of nodes whose arithmetic a job records.
 const NODES_MAX: usize = 1_024;
@@ -72,6 +73,9 @@ pub struct ArithmeticChoice {
     pub reasons: Vec<String>,
     /// Whether [`Precision::Half`] would probably make the job faster on this node.
     pub could_gain_from_half: bool,
+    /// The name of the GPUs that run the job's first model, if it runs on any.
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub gpu: Option<String>,
 }
 
 /// The latest [`ArithmeticChoice`] of each node that has worked on a job.
@@ -82,6 +86,11 @@ impl ArithmeticChoices {
     /// Returns the arithmetic of `node`, which is float32 until the node reports another.
     pub fn of(&self, node: &NodeId) -> Arithmetic {
         self.0.get(node).map_or(Arithmetic::Float32, |choice| choice.arithmetic)
+    }
+
+    /// Returns the name of the GPUs with which `node` computes, if it uses any.
+    pub fn gpu_of(&self, node: &NodeId) -> Option<&str> {
+        self.0.get(node)?.gpu.as_deref()
     }
 
     /// Iterates over the nodes that have reported anything but the default choice.
@@ -128,7 +137,7 @@ mod tests {
         let choice = |arithmetic| ArithmeticChoice {
             arithmetic,
             reasons: vec!["a reason".into()],
-            could_gain_from_half: false,
+            ..ArithmeticChoice::default()
         };
         let mut choices = ArithmeticChoices::default();
         assert_eq!(choices.unrecorded(&node(0), &ArithmeticChoice::default()), None);

@@ -7,15 +7,15 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use dlc_client::failover::Failover;
-use dlc_client::jobs::stages::arithmetic_by_node;
+use dlc_client::jobs::stages::{arithmetic_by_node, describe_device, limited_by};
 use dlc_client::{Client, ClientError, ask};
 use dlc_messages::client::{
-    ConnectionRequest, EventFilter, JobStatus, JobSummary, MemberInfo, ModelDevice, NodeRequest,
-    ReadRequest, RecordedEvent, Reply, Role, Straggler, UnderReplicated,
+    ConnectionRequest, EndedRepair, EventFilter, EventTopic, JobStatus, JobSummary, MemberInfo,
+    ModelDevice, NodeRequest, ReadRequest, RecordedEvent, Reply, Role, Straggler, UnderReplicated,
 };
 use dlc_os::signals::Interruptible;
-use dlc_os::terminal::AlternateScreen;
-use dlc_types::metrics::accuracy::Accuracy;
+use dlc_os::terminal::{AlternateScreen, counted};
+use dlc_types::metrics::stages::{NodeWork, Stage};
 use dlc_types::model::precision::Precision;
 use dlc_types::{NodeId, REPLICAS};
 use indicatif::{DecimalBytes, HumanCount, HumanDuration};
@@ -91,6 +91,15 @@ struct CoordinatorView {
     unconfined: Vec<NodeId>,
 }
 
+/// What one node has done for all jobs. The field names are part of `status --json`.
+#[derive(Default, serde::Serialize)]
+struct WorkSum {
+    images: u64,
+    busy_s: f64,
+    gpu_busy_s: f64,
+    gpu: Option<String>,
+}
+
 impl Snapshot {
     fn fetch(client: &mut Client, filter: EventFilter) -> Result<Snapshot, ClientError> {
         let id = ask!(client.request(NodeRequest::Identity), Reply::Identity)?;
@@ -99,9 +108,14 @@ impl Snapshot {
         let mut events = ask!(client.request(why), Reply::Events)?;
         let log = ask!(client.request(NodeRequest::LogState), Reply::LogState)?;
         let health = Health::new(&members, &log.missing_voters, &events);
-        events.drain(..events.len().saturating_sub(EVENTS_MAX));
         let has_coordinator = members.iter().any(|member| member.role == Role::Coordinator);
         let cluster = if has_coordinator { Some(CoordinatorView::fetch(client)?) } else { None };
+        for repair in cluster.iter().flat_map(|cluster| &cluster.files.repairs) {
+            let event = describe_repair(repair);
+            // Each line starts with a timestamp, so text order is chronological order.
+            events.insert(events.partition_point(|other| other.line <= event.line), event);
+        }
+        events.drain(..events.len().saturating_sub(EVENTS_MAX));
         Ok(Snapshot {
             node: id.split(':').next().unwrap_or_default().into(),
             members,
@@ -131,7 +145,8 @@ impl Snapshot {
                 "assigned_nodes": stats.assigned_nodes, "held_back_by": summary.held_back_by,
                 "submitted_ms": info.submitted, "ended_ms": info.ended,
                 "listing": info.is_listing, "problem": info.problem, "seconds": stats.seconds,
-                "accuracy": info.accuracy.as_ref().and_then(Accuracy::ratio),
+                "accuracy": summary.accuracy(), "unchanged": info.unchanged(),
+                "limited_by": limited_by(summary),
                 "precision": info.precision, "arithmetic": arithmetic_by_node(summary),
             })
         });
@@ -195,18 +210,26 @@ impl CoordinatorView {
         })
     }
 
-    /// Sums each node's images and busy time over the listed jobs. The dashboard derives a node's
-    /// load from the growth of these counters.
+    /// Sums each node's images and times over the listed jobs. The dashboard derives a node's load
+    /// from the growth of these counters. `gpu` is that of the node's latest job on a GPU.
     fn work_by_node(&self) -> Vec<Value> {
-        let mut sums: BTreeMap<&NodeId, (u64, Duration)> = BTreeMap::new();
-        for (node, work) in self.jobs.iter().flat_map(|job| &job.stages.nodes) {
-            let (images, busy) = sums.entry(node).or_default();
-            *images += work.images;
-            *busy += work.times.busy();
+        let mut sums: BTreeMap<&NodeId, WorkSum> = BTreeMap::new();
+        for job in &self.jobs {
+            for (node, NodeWork { images, times }) in &job.stages.nodes {
+                let sum = sums.entry(node).or_default();
+                sum.images += images;
+                sum.busy_s += times.busy().as_secs_f64();
+                if times.is_on_gpu {
+                    sum.gpu_busy_s += times.get(Stage::Inference).as_secs_f64();
+                    sum.gpu = Some(describe_device(job, node));
+                }
+            }
         }
         let mut nodes = Vec::new();
-        for (name, (images, busy)) in sums {
-            nodes.push(json!({ "name": name, "images": images, "busy_s": busy.as_secs_f64() }));
+        for (name, sum) in sums {
+            let mut node = json!(sum);
+            node["name"] = json!(name);
+            nodes.push(node);
         }
         nodes
     }
@@ -319,6 +342,12 @@ impl CoordinatorView {
         let titles = ["Job", "Model", "Status", "Done", "Images/s", "Time left"];
         tables::table(&titles, rows)
     }
+}
+
+fn describe_repair(EndedRepair { at, replicas, bytes }: &EndedRepair) -> RecordedEvent {
+    let copied = format!("{}, {}", counted(*replicas, "replica"), DecimalBytes(*bytes));
+    let line = format!("{} a repair has copied {copied}", at.format_datetime());
+    RecordedEvent { node: String::new(), topic: EventTopic::Repair, line }
 }
 
 fn name_or_count(nodes: &[&str]) -> String {

@@ -5,6 +5,7 @@ mod report;
 mod vectors;
 
 use dlc_client::ErrorKind;
+use dlc_client::registry::training::real_path;
 use dlc_evaluation::duplicates::{self, Recall, Scope};
 use dlc_os::terminal::{counted, notice};
 use dlc_rows::{Column, ColumnType, Record, Schema, TableFormat, Value};
@@ -21,7 +22,6 @@ use super::{EmbeddingTable, ModelHint};
 use crate::error::Failure;
 use crate::jobs::evaluate::DatasetImages;
 use crate::jobs::infer::finish_file;
-use crate::models::training_data::real_path;
 use crate::output::report::ReportFile;
 use crate::output::table_output::{STDOUT, TableOutput, TablePath, WrittenTable};
 use crate::{Caller, CommandError, CommandOutput};

@@ -31,6 +31,7 @@ use dlc_os::{parent, progress};
 use dlc_rows::{Schema, TableFormat};
 use dlc_types::job::{ExtraColumn, OutputSpec};
 use dlc_types::model::{ModelOrigin, OutputKind};
+use dlc_types::row::Row;
 use dlc_types::source::kept::KeptColumn;
 use dlc_types::source::scheme::{SchemeError, check_scheme};
 use dlc_types::source::selection::{Selection, split_root};
@@ -444,7 +445,7 @@ fn wait_and_write(
     text += &summary::name_listers(&ended);
     // Nothing shows that the reader of a pipe has kept the rows, so only a file frees them.
     if let Some(file) = written.file.as_ref().filter(|_| caller.node == NodeKind::Lasting) {
-        free_rows(client, job, file, arguments);
+        free_rows(client, job, file, written.sample.clone(), arguments);
     }
     if arguments.request.limit.is_some()
         && let Some(estimate) = summary::estimate_million(&ended, &written)
@@ -511,15 +512,21 @@ fn estimate_seconds(running @ JobSummary { stats, stages, .. }: &JobSummary) -> 
     Some(stats.seconds + inputs_left as f64 / stages.rate())
 }
 
-/// Frees the rows of `job` in SDFS, now that `file` has them. The user has the table, so a failure
-/// is only a warning.
-fn free_rows(client: &mut Client, job: JobId, file: &Path, arguments: &InferArguments) {
+/// Frees the rows of `job` in SDFS, but for a `sample`, now that `file` has them. The user has the
+/// table, so a failure is only a warning.
+fn free_rows(
+    client: &mut Client,
+    job: JobId,
+    file: &Path,
+    sample: Vec<Row>,
+    arguments: &InferArguments,
+) {
     let moved_to = if arguments.temporary_out {
         "the Python program that started the job".into()
     } else {
         file.display().to_string()
     };
-    if let Err(error) = client.change(JobCommand::FreeRows { job, moved_to }) {
+    if let Err(error) = client.change(JobCommand::FreeRows { job, moved_to, sample }) {
         notice(&format!(
             "warning: the cluster may still have the rows of job {job}, which `delete {job}.csv` \
              frees: {error}"

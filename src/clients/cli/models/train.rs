@@ -12,6 +12,7 @@ use std::time::{Instant, SystemTime};
 use dlc_client::jobs::{IfIncomplete, PreparedJob};
 use dlc_client::registry::linear_probes::{Backbone, find_backbone, is_taken};
 use dlc_client::registry::saved_linear_probes;
+use dlc_client::registry::training;
 use dlc_client::{Client, ClientError, ErrorKind, jobs};
 use dlc_datasets::{Labels, ResultTable, SavedTable, Source};
 use dlc_evaluation::linear_probe::{Example, Examples, Validation};
@@ -31,7 +32,6 @@ use dlc_types::source::selection::{Format, Selection};
 use dlc_types::{FileName, JobId, ModelName};
 use serde_json::{Value, json};
 
-use super::training_data;
 use crate::embeddings::examples::check_error_row;
 use crate::embeddings::{EmbeddingTable, ModelHint, Versions};
 use crate::error::Failure;
@@ -128,7 +128,7 @@ fn train_on_table(
     }
     let mut addresses = table.addresses(client)?;
     if let Some(dataset) = &dataset {
-        addresses.push(training_data::address(client, dataset.address())?);
+        addresses.push(training::address(client, dataset.address())?);
     }
     let source = ExampleSource { name: table_name, addresses };
     let (_, validation) = fit(client, name, source, &backbone, &examples)?;
@@ -154,7 +154,7 @@ fn train_on_images(
     let mut source = ExampleSource { name: dataset, addresses: Vec::new() };
     // Every list on standard input has the same address.
     if dataset != dataset::STDIN {
-        source.addresses.push(training_data::address(client, &inputs.name)?);
+        source.addresses.push(training::address(client, &inputs.name)?);
     }
     let mut backbone = find_backbone(client, name, options.model.as_deref())?;
     if !options.keep_crop {

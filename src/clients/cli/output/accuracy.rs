@@ -1,65 +1,34 @@
 //! The accuracy with which `infer` ends, or why a dataset with true labels gets none.
 
+use dlc_client::jobs::JobResults;
+use dlc_client::registry::training::find_training;
 use dlc_client::{Client, ClientError, jobs};
-use dlc_evaluation::metrics::describe_accuracy;
-use dlc_evaluation::{Obstacle, RowsSummary, classification};
+use dlc_evaluation::{NoScore, Obstacle, RowsSummary, Score};
 use dlc_messages::client::{JobInfo, JobSummary};
 use dlc_model::manifest::Training;
+use dlc_model::postprocess::classification;
 use dlc_os::terminal::notice;
 use dlc_types::metrics::accuracy::Accuracy;
-use dlc_types::parts::PartsSummary;
+use dlc_types::row::Row;
 use serde_json::{Value, json};
-
-use crate::models::training_data::{Overlap, find_training};
-use crate::output::report::StoredJob;
 
 /// A table that has rows of earlier runs is read again for its accuracy only up to these sizes,
 /// which take less than a second.
 const REREAD_ROWS_MAX: u64 = 100_000;
 const REREAD_BYTES_MAX: u64 = 16 << 20;
 
-/// How many of a table's labelled rows are correct.
-struct Score {
-    correct: u64,
-    labelled: u64,
-    /// Whether the dataset has classes that the model cannot predict.
-    has_unknown_classes: bool,
-    /// Whether these are the training's held-out counts, because the model has learned the rows.
-    is_of_training: bool,
-}
-
-/// Why a job has no [`Score`].
-enum NoScore {
-    /// The job has run no classifier, or has found no true labels.
-    NoLabels,
-    OtherClasses,
-    Unrepresentative(Obstacle),
-    /// The table has rows of earlier runs, and is too large to read again.
+/// Why a job with true labels has no accuracy. The command succeeds all the same.
+#[derive(Debug, thiserror::Error)]
+enum NoAccuracy {
+    #[error(transparent)]
+    NoScore(#[from] NoScore),
+    #[error(
+        "the table has rows of earlier runs, and is too large to read again here. `evaluate` reads \
+         all rows"
+    )]
     LargeTable,
-    /// The rows of earlier runs cannot be evaluated, for this reason.
-    Unreadable(String),
-}
-
-impl From<ClientError> for NoScore {
-    fn from(error: ClientError) -> NoScore {
-        NoScore::Unreadable(error.to_string())
-    }
-}
-
-impl NoScore {
-    fn explain(self) -> Option<String> {
-        Some(match self {
-            NoScore::NoLabels => return None,
-            NoScore::OtherClasses => "the model lacks most of the dataset's classes, which \
-                                      `evaluate` names"
-                .into(),
-            NoScore::Unrepresentative(obstacle) => obstacle.to_string(),
-            NoScore::LargeTable => "the table has rows of earlier runs, and is too large to read \
-                                    again here. `evaluate` reads all rows"
-                .into(),
-            NoScore::Unreadable(reason) => reason,
-        })
-    }
+    #[error(transparent)]
+    Unreadable(#[from] ClientError),
 }
 
 /// Adds the accuracy of the table of a completed job to the summary `text` and to `json`.
@@ -69,13 +38,7 @@ pub(crate) fn add_accuracy(
     text: &mut String,
     json: &mut Value,
 ) {
-    let score = score(client, ended).and_then(|score| {
-        match find_training(client, ended.info.digest, &ended.info.dataset)? {
-            Some((training, address)) => account_for_training(score, &training, &[address]),
-            None => Ok(score),
-        }
-    });
-    add_score(score, text, json);
+    add_score(score(client, &ended.info), text, json);
 }
 
 /// Adds the `accuracy` that a command has counted itself, like [`add_accuracy`]. `training` is that
@@ -87,55 +50,19 @@ pub(crate) fn add_counted_accuracy(
     text: &mut String,
     json: &mut Value,
 ) {
-    let score = to_score(Some(accuracy).filter(|accuracy| accuracy.labelled > 0));
-    let score = score.and_then(|score| match (obstacle, training) {
-        (Some(obstacle), _) => Err(NoScore::Unrepresentative(obstacle)),
-        (None, Some((training, addresses))) => account_for_training(score, training, addresses),
-        (None, None) => Ok(score),
-    });
-    add_score(score, text, json);
+    add_score(Score::new(accuracy, obstacle, training).map_err(Into::into), text, json);
 }
 
-/// Replaces the `score` of a model on its own training data.
-fn account_for_training(
-    score: Score,
-    training: &Training,
-    addresses: &[String],
-) -> Result<Score, NoScore> {
-    match Overlap::find(training, addresses) {
-        Overlap::None => Ok(score),
-        Overlap::Same if training.held_out > 0 => Ok(Score {
-            correct: training.correct,
-            labelled: training.held_out,
-            has_unknown_classes: false,
-            is_of_training: true,
-        }),
-        Overlap::Same | Overlap::Partial => {
-            Err(NoScore::Unrepresentative(Obstacle::TrainingImages))
-        }
-    }
-}
-
-fn add_score(score: Result<Score, NoScore>, text: &mut String, json: &mut Value) {
-    let Score { correct, labelled, has_unknown_classes, is_of_training } = match score {
-        Ok(score) => score,
-        Err(cause) => {
-            json["accuracy"] = Value::Null;
-            if let Some(reason) = cause.explain() {
-                notice(&format!("no accuracy: {reason}"));
-            }
-            return;
-        }
+fn add_score(score: Result<Option<Score>, NoAccuracy>, text: &mut String, json: &mut Value) {
+    let score = score.inspect_err(|reason| notice(&format!("no accuracy: {reason}")));
+    let Ok(Some(score)) = score else {
+        json["accuracy"] = Value::Null;
+        return;
     };
-    json["accuracy"] = json!(correct as f64 / labelled as f64);
-    json["accuracy_is_of_training"] = json!(is_of_training);
-    if is_of_training {
-        let accuracy = describe_accuracy(correct, labelled, "held-out image");
-        *text += &format!("\n{accuracy} when the model was trained on this dataset");
-    } else {
-        *text += &format!("\n{}", describe_accuracy(correct, labelled, "labelled image"));
-    }
-    if has_unknown_classes {
+    json["accuracy"] = json!(score.ratio());
+    json["accuracy_is_of_training"] = json!(score.is_of_training);
+    *text += &format!("\n{score}");
+    if score.has_unknown_classes {
         notice(
             "warning: the model lacks some of the dataset's classes, so their images count as wrong \
              in the accuracy. `evaluate` names these classes",
@@ -143,60 +70,28 @@ fn add_score(score: Result<Score, NoScore>, text: &mut String, json: &mut Value)
     }
 }
 
-fn score(client: &mut Client, JobSummary { info, .. }: &JobSummary) -> Result<Score, NoScore> {
-    let table = info.parts.as_ref().and_then(|(_, progress)| progress.table.as_ref());
+fn score(client: &mut Client, info: &JobInfo) -> Result<Option<Score>, NoAccuracy> {
+    let mut accuracy = info.accuracy.clone().unwrap_or_default();
+    let mut obstacle = None;
     // The job has counted only the rows that it has computed, and not the rows of earlier runs.
-    match (table, info.run()) {
-        (Some(table), Some(run)) if run.computed == table.rows => counted_score(info),
-        (Some(table), _) => reread_score(client, info, table),
-        (None, _) => counted_score(info),
+    if let Some(table) = info.parts.as_ref().and_then(|(_, progress)| progress.table.as_ref())
+        && info.output.kind.is_classifier()
+        && !info.has_computed_all_rows()
+    {
+        if table.rows > REREAD_ROWS_MAX || table.bytes > REREAD_BYTES_MAX {
+            // The new rows show whether the dataset has labels, and whether they suit the model.
+            let is_labelled = Score::new(&accuracy, None, None)?.is_some();
+            return if is_labelled { Err(NoAccuracy::LargeTable) } else { Ok(None) };
+        }
+        let JobResults { summary, rows } = jobs::results(client, info.job)?;
+        let rows: Vec<Row> = rows.collect::<Result<_, _>>()?;
+        accuracy = classification::accuracy(&info.output, &rows, &summary.labels);
+        obstacle = RowsSummary::of_job(&summary).obstacle;
     }
-}
-
-fn counted_score(info: &JobInfo) -> Result<Score, NoScore> {
-    to_score(info.accuracy.as_ref())
-}
-
-fn to_score(accuracy: Option<&Accuracy>) -> Result<Score, NoScore> {
-    let accuracy = accuracy.ok_or(NoScore::NoLabels)?;
-    accuracy.ratio().ok_or(NoScore::OtherClasses)?;
-    Ok(Score {
-        correct: accuracy.correct,
-        labelled: accuracy.labelled,
-        has_unknown_classes: accuracy.has_unknown_classes(),
-        is_of_training: false,
-    })
-}
-
-fn reread_score(
-    client: &mut Client,
-    info: &JobInfo,
-    table: &PartsSummary,
-) -> Result<Score, NoScore> {
-    if !info.output.kind.is_classifier() {
-        return Err(NoScore::NoLabels);
+    if accuracy.labelled == 0 {
+        return Ok(None);
     }
-    if table.rows > REREAD_ROWS_MAX || table.bytes > REREAD_BYTES_MAX {
-        // The new rows show whether the dataset has labels, and whether they suit the model.
-        return counted_score(info).and(Err(NoScore::LargeTable));
-    }
-    // The table is complete, so the command does not fail if the rows cannot be read.
-    let stored = &jobs::results(client, info.job)?.summary;
-    let mut summary = RowsSummary::of_job(stored);
-    // The obstacle is worth a mention only if the rows have true labels.
-    let obstacle = summary.obstacle.take();
-    let evaluation = classification::evaluate(&mut StoredJob { client, summary: stored }, &summary)
-        .map_err(|error| NoScore::Unreadable(error.to_string()))?
-        .ok_or(NoScore::NoLabels)?;
-    if let Some(obstacle) = obstacle {
-        return Err(NoScore::Unrepresentative(obstacle));
-    }
-    classification::accuracy(&summary, &evaluation).ok_or(NoScore::OtherClasses)?;
-    let unknown = classification::unknown_labels(&evaluation, &summary.classes);
-    Ok(Score {
-        correct: evaluation.correct(),
-        labelled: evaluation.labelled(),
-        has_unknown_classes: !unknown.is_empty(),
-        is_of_training: false,
-    })
+    let training = find_training(client, info.digest, &info.dataset)?;
+    let training = training.as_ref().map(|(training, addresses)| (training, &addresses[..]));
+    Ok(Score::new(&accuracy, obstacle, training)?)
 }

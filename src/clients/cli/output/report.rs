@@ -2,7 +2,9 @@
 
 use std::io::Write as _;
 
+use dlc_client::registry::training::find_training;
 use dlc_client::{Client, jobs};
+use dlc_evaluation::Overlap;
 use dlc_evaluation::{EndedJob, EvaluationError, Obstacle, RowsSummary, Thumbnails, report};
 use dlc_messages::results::ResultSummary;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
@@ -14,7 +16,6 @@ use dlc_types::job::JobSpec;
 use dlc_types::row::{Row, RowImage};
 
 use crate::CommandError;
-use crate::models::training_data::{Overlap, find_training};
 use crate::output::output_file::{self, OutputFileError};
 
 /// A path to which a report can be written.
@@ -42,7 +43,7 @@ impl ReportFile {
         let mut rows = RowsSummary::of_job(summary);
         let JobSpec { model, dataset, .. } = &summary.spec;
         if let Some((training, address)) = find_training(client, model.digest, dataset)?
-            && Overlap::find(&training, &[address]) != Overlap::None
+            && Overlap::find(&training, &address) != Overlap::None
         {
             rows.obstacle = Some(Obstacle::TrainingImages);
         }

@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use dlc_client::jobs::JobResults;
+use dlc_client::jobs::{LastRows, RowLimit};
 use dlc_client::{ClientError, ErrorKind};
 use dlc_datasets::SavedTable;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
@@ -22,6 +23,9 @@ use crate::{Caller, CommandError};
 
 /// The path that means standard output.
 pub(crate) const STDOUT: &str = "-";
+/// The size of [`WrittenTable::sample`], which the cluster keeps for each job in its history.
+const SAMPLE_ROWS: usize = 24;
+const SAMPLE_LIMIT: RowLimit = RowLimit::count(SAMPLE_ROWS).within(16 << 10);
 
 /// Returns whether `word` looks like a value of `--out`.
 pub(crate) fn is_table_path(word: &str) -> bool {
@@ -164,8 +168,13 @@ impl TableOutput {
         // The types of the kept columns are known only once the job has ended.
         let mut table = self.begin(rows.table_schema()?, &rows.model, caller)?;
         let bar = progress::files(summary.rows, "writing");
-        for row in bar.wrap_iter(&mut rows) {
-            table.write_row(&row?)?;
+        let mut sample = LastRows::new(SAMPLE_LIMIT);
+        for (position, row) in (0..).zip(bar.wrap_iter(&mut rows)) {
+            let row = row?;
+            table.write_row(&row)?;
+            if position as u64 + SAMPLE_ROWS as u64 >= summary.rows {
+                sample.insert(position, Row { kept: None, ..row });
+            }
         }
         let written = table.finish(|writer| {
             writer.record_labels(&summary.labels);
@@ -176,7 +185,7 @@ impl TableOutput {
             writer.describe_coverage(summary.skipped, summary.is_complete);
         });
         bar.finish_and_clear();
-        written
+        Ok(WrittenTable { sample: sample.into_rows(), ..written? })
     }
 
     /// Begins a table with the rows of `model`.
@@ -228,7 +237,14 @@ impl<'a> OpenTable<'a> {
         let rows = self.writer.row_count();
         let MeasuredSink { sink, bytes, footer_bytes } =
             self.writer.finish().map_err(unwrap_error)?;
-        Ok(WrittenTable { path: sink.commit()?, file: self.file, rows, bytes, footer_bytes })
+        Ok(WrittenTable {
+            path: sink.commit()?,
+            file: self.file,
+            rows,
+            bytes,
+            footer_bytes,
+            sample: Vec::new(),
+        })
     }
 }
 
@@ -308,6 +324,8 @@ pub(crate) struct WrittenTable {
     pub(crate) bytes: u64,
     /// The size of the Parquet footer, which `bytes` includes. 0 for other formats.
     pub(crate) footer_bytes: u64,
+    /// The last rows, if the table is that of a job.
+    pub(crate) sample: Vec<Row>,
 }
 
 impl WrittenTable {

@@ -28,7 +28,7 @@ impl RowLimit {
 }
 
 /// The rows with the highest positions so far, which may arrive in any order.
-pub(super) struct LastRows {
+pub struct LastRows {
     limit: RowLimit,
     rows: BTreeMap<i64, Row>,
     bytes: usize,
@@ -37,7 +37,8 @@ pub(super) struct LastRows {
 }
 
 impl LastRows {
-    pub(super) fn new(limit: RowLimit) -> LastRows {
+    /// Creates an empty collection.
+    pub fn new(limit: RowLimit) -> LastRows {
         LastRows { limit, rows: BTreeMap::new(), bytes: 0, dropped: None }
     }
 
@@ -47,7 +48,8 @@ impl LastRows {
         Some(position) > self.dropped && !(is_first && self.rows.len() >= self.limit.count)
     }
 
-    pub(super) fn insert(&mut self, position: i64, row: Row) {
+    /// Offers the `row` at `position`.
+    pub fn insert(&mut self, position: i64, row: Row) {
         if !self.has_room_at(position) {
             return;
         }
@@ -64,7 +66,8 @@ impl LastRows {
         }
     }
 
-    pub(super) fn into_rows(self) -> Vec<Row> {
+    /// Returns the rows in the order of their positions.
+    pub fn into_rows(self) -> Vec<Row> {
         self.rows.into_values().collect()
     }
 }

@@ -10,6 +10,7 @@ use dlc_types::ModelName;
 use dlc_types::failure::LoadFailure;
 use dlc_types::job::{OutputSpec, SinkSpec};
 use dlc_types::model::OutputKind;
+use dlc_types::text::shorten;
 
 use super::request::JobRequest;
 use super::{POLL_PERIOD_MIN, PreparedJob};
@@ -18,6 +19,8 @@ use crate::{Client, ClientError, ask, registry};
 
 /// How long the members are asked whether they have an endpoint.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(3);
+/// The length to which a job and its table record the prompt. Each task carries that record.
+const SHOWN_PROMPT_CHARS_MAX: usize = 1_000;
 
 /// Returns the columns of a job with this `prompt`, apart from its kept columns.
 ///
@@ -28,6 +31,7 @@ pub fn output_of(prompt: &Prompt, request: &JobRequest) -> Result<OutputSpec, Cl
         kind: OutputKind::Answer,
         answer: prompt.columns().map_err(EndpointError::Prompt)?,
         has_sent_size: true,
+        prompt: Some(shorten(&prompt.text, SHOWN_PROMPT_CHARS_MAX)),
         has_metadata: request.rows.output.metadata,
         is_full_decode: request.rows.output.full_decode,
         ..OutputSpec::default()

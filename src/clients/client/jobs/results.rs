@@ -149,7 +149,7 @@ fn logged_rows(client: &mut Client, job: JobId) -> Result<Vec<Row>, ClientError>
 }
 
 /// Returns whether `job` has already stored its summary, the SDFS file `JOB.csv`.
-fn is_stored(client: &mut Client, job: JobId) -> Result<bool, ClientError> {
+pub(super) fn is_stored(client: &mut Client, job: JobId) -> Result<bool, ClientError> {
     let name = FileName::for_job_results(job);
     match client.request(ReadRequest::Locate { name, max_versions: 1 }) {
         // `LocatedJob` means that the job exists, but has not written the file yet.

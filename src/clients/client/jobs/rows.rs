@@ -24,6 +24,7 @@ use super::error::ResultsError;
 use super::last_rows::{LastRows, RowLimit};
 use super::merge::Merge;
 use super::parts::{PartModels, Parts, decode};
+use super::snapshot::{PartId, Snapshot};
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
 
@@ -141,9 +142,31 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Returns the number of rows, if the job had ended and stored them all when they were opened.
-    pub fn final_count(&self) -> Option<u64> {
-        self.expected
+    /// Reads the last unwritten rows, as many as `limit` allows, and leaves the parts unread.
+    pub(super) fn into_snapshot(mut self, limit: RowLimit) -> Result<Snapshot, ClientError> {
+        let mut unwritten = self.last_unwritten(limit)?.into_rows();
+        unwritten.retain(|row| !row.is_note());
+        let stored = self.take_stored().into_iter().map(|(_, name)| PartId::Stored(name));
+        let files = self.table.iter().flat_map(|table| &table.files);
+        let parts = files.map(|file| PartId::Table(*file)).chain(stored).rev().collect();
+        let Rows { output, location, table, failover, .. } = self;
+        Ok(Snapshot { output, location, summary: None, unwritten, parts, table, failover })
+    }
+
+    fn last_unwritten(&mut self, limit: RowLimit) -> Result<LastRows, ClientError> {
+        self.read_holders(limit)?;
+        let mut last = LastRows::new(limit);
+        while let Some(row) = self.merge.pop().map_err(ResultsError::TemporaryFile)? {
+            last.insert(row.index.into(), row);
+        }
+        Ok(last)
+    }
+
+    /// Removes the unread parts in SDFS, and orders them by the input index of their last row.
+    fn take_stored(&mut self) -> Vec<(RowSpan, FileName)> {
+        let mut stored = Vec::from_iter(std::mem::take(&mut self.stored));
+        stored.sort_by_key(|(span, _)| span.last);
+        stored
     }
 
     /// Returns the last rows, as many as `limit` allows. It reads only the parts that may have
@@ -152,17 +175,12 @@ impl<'a> Rows<'a> {
     /// # Errors
     /// A part has no readable replica, or no node is reachable.
     pub fn last_rows(mut self, limit: RowLimit) -> Result<Vec<Row>, ClientError> {
-        self.read_holders(limit)?;
-        let mut last = LastRows::new(limit);
-        while let Some(row) = self.merge.pop().map_err(ResultsError::TemporaryFile)? {
-            last.insert(row.index.into(), row);
-        }
-        let mut stored = Vec::from_iter(std::mem::take(&mut self.stored));
-        stored.sort_by_key(|(span, _)| span.last);
+        let mut last = self.last_unwritten(limit)?;
+        let mut stored = self.take_stored();
         while let Some((span, name)) = stored.pop()
             && last.has_room_at(span.last.into())
         {
-            for row in self.read_stored(&name)? {
+            for row in read_stored(self.client, &mut self.failover, &name, &self.output)? {
                 last.insert(row.index.into(), row);
             }
         }
@@ -213,14 +231,6 @@ impl<'a> Rows<'a> {
         // A worker may have written a part before it was asked.
         self.stored = list_stored(self.client, self.job)?;
         Ok(())
-    }
-
-    fn read_stored(&mut self, name: &FileName) -> Result<Vec<Row>, ClientError> {
-        let content = self.failover.run(self.client, |client| read_file(client, name))?;
-        match decode_segment(&content) {
-            Some(rows) => Ok(rows.map_err(|cause| ResultsError::InvalidFile(name.clone(), cause))?),
-            None => decode(name.as_str(), content, &self.output),
-        }
     }
 
     /// Reads the last rows within `span` from a worker. A worker that does not answer has
@@ -275,7 +285,7 @@ impl<'a> Rows<'a> {
             && self.merge.next_index().is_none_or(|next| span.first <= next)
         {
             let (_, name) = self.stored.pop_first().expect("there is a part");
-            let rows = self.read_stored(&name)?;
+            let rows = read_stored(self.client, &mut self.failover, &name, &self.output)?;
             self.merge.add(rows).map_err(ResultsError::TemporaryFile)?;
         }
         Ok(self.merge.pop().map_err(ResultsError::TemporaryFile)?)
@@ -308,6 +318,20 @@ fn list_stored(
             let span = RowSpan::parse(&name).ok_or_else(|| client.unexpected())?;
             parts.insert((span, name));
         }
+    }
+}
+
+/// Downloads and decodes the part `name` in SDFS, of a job with this `output`.
+pub(super) fn read_stored(
+    client: &mut Client,
+    failover: &mut Failover,
+    name: &FileName,
+    output: &OutputSpec,
+) -> Result<Vec<Row>, ClientError> {
+    let content = failover.run(client, |client| read_file(client, name))?;
+    match decode_segment(&content) {
+        Some(rows) => Ok(rows.map_err(|cause| ResultsError::InvalidFile(name.clone(), cause))?),
+        None => decode(name.as_str(), content, output),
     }
 }
 

@@ -49,6 +49,26 @@ pub fn arithmetic_by_node(summary: &JobSummary) -> BTreeMap<&NodeId, Arithmetic>
     nodes.map(|node| (node, summary.choices.of(node))).collect()
 }
 
+/// Returns what limits a job: the name of a [`Stage`], `fairness` or `server`. Returns `None` if no
+/// task has finished yet.
+pub fn limited_by(summary: &JobSummary) -> Option<&'static str> {
+    match summary.stages.total.bottleneck() {
+        Some(Stage::Waiting) if summary.info.output.calls_endpoint() => Some("server"),
+        _ if summary.held_back_by.is_some() => Some("fairness"),
+        stage => stage.map(Stage::name),
+    }
+}
+
+/// Returns where and how `node` has run a job's model, as in "CPU, float32".
+pub fn describe_device(summary: &JobSummary, node: &NodeId) -> String {
+    if summary.info.output.calls_endpoint() {
+        return "a server".into();
+    }
+    let is_on_gpu = summary.stages.nodes.get(node).is_some_and(|work| work.times.is_on_gpu);
+    let device = summary.choices.gpu_of(node).unwrap_or(if is_on_gpu { "GPU" } else { "CPU" });
+    format!("{device}, {}", summary.choices.of(node))
+}
+
 /// Adds `precision`, `arithmetic`, `arithmetic_reasons`, `stages`, `limited_by`, `held_back_by` and
 /// `nodes` to the JSON object of a job. A job with the extra models of `--also` also gets `models`, with the
 /// seconds of inference for each column. A job with an endpoint gets `input_tokens`,
@@ -64,13 +84,8 @@ pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
     job["arithmetic_reasons"] = json!(reasons);
     add_times(job, &stages.total);
     job["held_back_by"] = json!(summary.held_back_by);
-    if summary.held_back_by.is_some() {
-        job["limited_by"] = json!("fairness");
-    }
+    job["limited_by"] = json!(limited_by(summary));
     if output.calls_endpoint() {
-        if stages.total.bottleneck() == Some(Stage::Waiting) {
-            job["limited_by"] = json!("server");
-        }
         job["input_tokens"] = json!(summary.usage.input_tokens);
         job["output_tokens"] = json!(summary.usage.output_tokens);
         job["lost_calls"] = json!(summary.usage.lost_calls);
@@ -91,6 +106,8 @@ pub fn add_to_json(job: &mut Value, summary: &JobSummary) {
         let mut node =
             json!({ "name": name, "images": images, "rate": rate, "gpu": times.is_on_gpu });
         node["busy"] = json!(times.busy().div_duration_f64(times.total()));
+        node["gpu_busy"] = json!(times.is_on_gpu.then(|| times.share(Stage::Inference)));
+        node["device"] = json!(describe_device(summary, name));
         add_times(&mut node, times);
         node
     });

@@ -26,7 +26,7 @@ pub fn overview_headline(summary: &RowsSummary, overview: &Overview) -> String {
 /// the inputs that an incomplete job has not reached.
 pub fn overview_warnings(summary: &RowsSummary, overview: &Overview) -> Vec<String> {
     let mut warnings = summary.warnings.clone();
-    warnings.extend(describe(&overview.errors, "Not shown", "error row", ""));
+    warnings.extend(describe(&overview.errors, "Not counted", "error row", ""));
     warnings
 }
 

@@ -61,6 +61,17 @@ pub struct DrawnBox {
 }
 
 impl DrawnBox {
+    pub(crate) fn new(detection: Detection) -> DrawnBox {
+        DrawnBox {
+            kind: BoxKind::Detected,
+            crop: detection.crop_prediction().map(|(label, confidence)| (label.into(), confidence)),
+            label: detection.label,
+            confidence: Some(detection.confidence),
+            rectangle: Rectangle::from_corners(detection.bounds),
+            detail: detection.detail,
+        }
+    }
+
     /// Returns the label and the confidence of a detection, or `None` for a true box. If a
     /// classifier has run on the crop, returns both labels and the confidence of the classifier.
     pub(crate) fn prediction(&self) -> Option<(String, f32)> {
@@ -82,23 +93,25 @@ pub struct DrawnImage {
     pub height: u32,
     /// The detections, most confident first, and then the true boxes.
     pub boxes: Vec<DrawnBox>,
+    /// The detections beyond the limit of `boxes`, which are only counted.
+    pub undrawn: Vec<DrawnBox>,
 }
 
 impl DrawnImage {
     /// Creates an image with the boxes whose confidence is at least `confidence_min`. `detections`
     /// must be sorted by descending confidence.
     pub(crate) fn new(input: RowImage, detections: &Detections, confidence_min: f32) -> DrawnImage {
-        let draw = |detection: &Detection| DrawnBox {
-            kind: BoxKind::Detected,
-            label: detection.label.clone(),
-            confidence: Some(detection.confidence),
-            rectangle: Rectangle::from_corners(detection.bounds),
-            detail: detection.detail.clone(),
-            crop: detection.crop_prediction().map(|(label, confidence)| (label.into(), confidence)),
-        };
         let confident = detections.boxes.iter().filter(|found| found.confidence >= confidence_min);
-        let boxes = confident.take(BOXES_MAX).map(draw).collect();
-        DrawnImage { input, width: detections.width, height: detections.height, boxes }
+        let boxes = confident.cloned().map(DrawnBox::new).collect();
+        let Detections { width, height, .. } = *detections;
+        DrawnImage { input, width, height, boxes, undrawn: Vec::new() }.limited_to(BOXES_MAX)
+    }
+
+    /// Leaves all but the first `count` detections undrawn.
+    pub(crate) fn limited_to(mut self, count: usize) -> DrawnImage {
+        let rest = self.boxes.split_off(count.min(self.boxes.len()));
+        self.undrawn.splice(..0, rest.into_iter().map(|found| DrawnBox { detail: None, ..found }));
+        self
     }
 
     /// Marks the detections as correct or wrong, and adds the true boxes as found or missed.

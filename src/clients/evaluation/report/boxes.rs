@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use askama::Template;
 
+use super::errors::{ErrorRows, ErrorSection};
 use super::page::{self, Head};
 use crate::detection::findings::{details, headline, overview_headline, overview_warnings, ratio};
 use crate::detection::{BoxKind, ClassPrecision, Comparison, Overview, drawn_confidence_min};
@@ -25,6 +26,7 @@ const LEGEND: [(BoxKind, &str); 6] = [
 struct ComparisonReport<'a> {
     head: Head<'a>,
     figures: Vec<Figure>,
+    errors: ErrorSection,
     /// The titles of the two figures that each class has.
     titles: [&'static str; 2],
     classes: Vec<(&'a ClassPrecision, [String; 2])>,
@@ -35,17 +37,21 @@ struct ComparisonReport<'a> {
 struct OverviewReport<'a> {
     head: Head<'a>,
     figures: Vec<Figure>,
+    errors: ErrorSection,
     /// The number of detections of each label, the most frequent label first.
     counts: Vec<(String, u64)>,
 }
 
 /// Renders the HTML report that compares a job's detections with the ground-truth boxes.
-pub fn render_comparison(
-    job: &mut impl EndedJob,
+///
+/// # Errors
+/// The job's rows cannot be read.
+pub fn render_comparison<J: EndedJob>(
+    job: &mut J,
     summary: &RowsSummary,
     comparison: &Comparison,
     warnings: &[String],
-) -> String {
+) -> Result<String, J::Error> {
     let head = Head {
         summary,
         headline: Some(headline(comparison)),
@@ -56,15 +62,22 @@ pub fn render_comparison(
     let figures = page::draw(job, &tiles, Size::Large);
     let (titles, select) = comparison.class_figures();
     let classes = comparison.classes.iter().map(|class| (class, select(class).map(ratio)));
-    page::render(&ComparisonReport { head, figures, titles, classes: classes.collect() })
+    let errors = ErrorRows::read(job, comparison.mismatches.errors.count > 0)?.draw(job, summary);
+    Ok(page::render(&ComparisonReport {
+        head,
+        figures,
+        errors,
+        titles,
+        classes: classes.collect(),
+    }))
 }
 
 /// Renders the report of a job without annotations.
-pub(super) fn render_overview(
-    job: &mut impl EndedJob,
+pub(super) fn render_overview<J: EndedJob>(
+    job: &mut J,
     summary: &RowsSummary,
     overview: &Overview,
-) -> String {
+) -> Result<String, J::Error> {
     let head = Head {
         summary,
         headline: Some(overview_headline(summary, overview)),
@@ -75,5 +88,6 @@ pub(super) fn render_overview(
     let figures = page::draw(job, &tiles, Size::Large);
     let mut counts = Vec::from_iter(overview.boxes.clone());
     counts.sort_by_key(|(_, count)| Reverse(*count));
-    page::render(&OverviewReport { head, figures, counts })
+    let errors = ErrorRows::read(job, overview.errors.count > 0)?.draw(job, summary);
+    Ok(page::render(&OverviewReport { head, figures, errors, counts }))
 }

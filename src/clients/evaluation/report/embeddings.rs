@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use askama::Template;
 use askama::filters::HtmlSafe;
+use dlc_model::postprocess::class_names::ClassNames;
 use dlc_types::Digest;
 use dlc_types::job::OutputSpec;
 use dlc_types::row::Row;
@@ -87,7 +88,7 @@ impl EmbeddingSections {
         let shown = rows.len().min(IMAGES_MAX);
         let mut tiles = Vec::new();
         for position in (0..shown).map(|number| number * rows.len() / shown) {
-            let mut tile = Tile::new(rows[position].clone(), output);
+            let mut tile = Tile::new(rows[position].clone(), output, &ClassNames::new([]));
             search.add_neighbors(position, &mut tile);
             tiles.push(tile);
         }

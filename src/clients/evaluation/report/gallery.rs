@@ -12,7 +12,8 @@ struct Gallery {
     figures: Vec<Figure>,
 }
 
-/// Renders `tiles` with their style sheet. It asks `images` for one thumbnail per tile, in order.
+/// Renders `tiles` with their style sheet. It asks `images` for the thumbnail of each tile
+/// that has a picture, in order.
 pub fn render_gallery(images: &mut impl Thumbnails, tiles: &[Tile]) -> String {
-    page::render(&Gallery { figures: page::draw(images, tiles, Size::Small) })
+    page::render(&Gallery { figures: page::draw_at(images, tiles, Size::Small, page::SIDE_MIN) })
 }

@@ -3,17 +3,15 @@
 use askama::Template;
 use dlc_os::terminal::counted;
 use dlc_types::model::OutputKind;
-use dlc_types::row::Row;
-use dlc_types::source::address::redact;
 
 use super::embeddings::{EmbeddingSections, RandomSample};
+use super::errors::{ErrorRows, ErrorSection};
 use super::labels::LabelSections;
 use super::page::{self, Head};
 use crate::job::EndedJob;
 use crate::tile::{Figure, Size, Tile};
 
 const IMAGES_MAX: u64 = 48;
-const ERRORS_MAX: usize = 10;
 
 #[derive(Template)]
 #[template(path = "sample.html")]
@@ -23,8 +21,7 @@ struct SampleReport<'a> {
     /// For a job of embeddings, these sections replace `figures`.
     embeddings: Option<EmbeddingSections>,
     figures: Vec<Figure>,
-    error_count: u64,
-    errors: Vec<String>,
+    errors: ErrorSection,
 }
 
 /// Renders evenly spaced rows, because the first rows often come from a single directory.
@@ -38,26 +35,22 @@ pub(super) fn render<J: EndedJob>(
     let mut embeddings = (output.kind == OutputKind::Embedding).then(RandomSample::default);
     let names = summary.classes.names();
     let mut tiles = Vec::new();
-    let mut errors = Vec::new();
-    let mut error_count = 0;
+    let mut errors = ErrorRows::default();
     let mut position = 0;
     job.for_each_row("sampling", |row| {
         position += 1;
-        if let Err(error) = row.outcome.row() {
-            error_count += 1;
-            if errors.len() < ERRORS_MAX {
-                errors.push(format!("{}: {error}", redact(&row.file)));
-            }
+        if row.outcome.is_error() {
+            errors.add(row);
         } else if let Some(embeddings) = &mut embeddings {
             embeddings.add(row);
         } else if (tiles.len() as u64) < position * IMAGES_MAX / summary.rows.max(position) {
             // The sample has fallen behind an even spread of `IMAGES_MAX` rows over the table.
-            let truth = row.truth.as_deref().map(|truth| names.translate(truth).into());
-            tiles.push(Tile::new(Row { truth, ..row }, output));
+            tiles.push(Tile::new(row, output, &names));
         }
         Ok(())
     })?;
     let embeddings = embeddings.map(|sample| EmbeddingSections::new(job, sample, output));
     let figures = page::draw(job, &tiles, Size::Small);
-    Ok(page::render(&SampleReport { head, labels, embeddings, figures, error_count, errors }))
+    let errors = errors.draw(job, summary);
+    Ok(page::render(&SampleReport { head, labels, embeddings, figures, errors }))
 }

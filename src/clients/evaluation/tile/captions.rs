@@ -1,12 +1,13 @@
 //! Finds places for the captions of boxes, where they hide neither small boxes nor each other.
 
-use super::figure::caption;
+use super::figure::{Size, caption};
 use crate::detection::{BoxKind, DrawnBox, DrawnImage, Rectangle};
 
-/// The width that is assumed to be available for an image on a narrow screen, in CSS pixels.
-const FRAME_WIDTH: f64 = 350.0;
-/// The greatest height at which tiles.css shows an image, in CSS pixels.
-const FRAME_HEIGHT: f64 = 480.0;
+/// The width and the height that are assumed to be available for a large tile on a narrow screen,
+/// in CSS pixels.
+const LARGE_TILE_FRAME: (f64, f64) = (350.0, 480.0);
+/// The same for the enlarged view, which alone shows the captions of a small tile.
+const ENLARGED_FRAME: (f64, f64) = (700.0, 700.0);
 /// The width of a caption's character, in CSS pixels.
 const CHARACTER_WIDTH: f64 = 8.0;
 const LINE_HEIGHT: f64 = 16.0;
@@ -15,11 +16,15 @@ const SMALL_LINES: f64 = 3.0;
 
 /// Returns for each box the rectangle of its caption in the image's pixels, or `None` if there is
 /// no room or the box needs no caption.
-pub(super) fn place_captions(image: &DrawnImage) -> Vec<Option<Rectangle>> {
+pub(super) fn place_captions(image: &DrawnImage, size: Size) -> Vec<Option<Rectangle>> {
+    let (frame_width, frame_height) = match size {
+        Size::Small => ENLARGED_FRAME,
+        Size::Large => LARGE_TILE_FRAME,
+    };
     let image_width = f64::from(image.width);
     let image_height = f64::from(image.height);
     // The number of image pixels per CSS pixel, when the image is scaled to fit the frame.
-    let scale = (image_width / FRAME_WIDTH).max(image_height / FRAME_HEIGHT);
+    let scale = (image_width / frame_width).max(image_height / frame_height);
     let height = LINE_HEIGHT * scale;
     let is_small = |own: &Rectangle| own.width.min(own.height) < SMALL_LINES * height;
     let mut taken =
@@ -61,8 +66,17 @@ mod tests {
             rectangle: Rectangle { x, y, width, height },
         };
         let boxes = boxes.iter().map(draw).collect();
-        let image = DrawnImage { input: Default::default(), width: 350, height: 300, boxes };
-        place_captions(&image).into_iter().map(|place| place.map(|area| area.y)).collect()
+        let image = DrawnImage {
+            input: Default::default(),
+            width: 350,
+            height: 300,
+            boxes,
+            undrawn: Vec::new(),
+        };
+        place_captions(&image, Size::Large)
+            .into_iter()
+            .map(|place| place.map(|area| area.y))
+            .collect()
     }
 
     #[test]

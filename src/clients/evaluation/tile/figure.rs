@@ -7,6 +7,8 @@ use askama::filters::HtmlSafe;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use dlc_model::postprocess::maps::{Area, class_color};
+use dlc_types::Digest;
+use dlc_types::parts::hash;
 use dlc_types::source::address::redact;
 
 use super::captions::place_captions;
@@ -30,7 +32,7 @@ impl Palette {
 /// How much room a page gives to each tile.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Size {
-    /// Captions would hide the boxes, so they appear only as tooltips.
+    /// Captions would hide the boxes, so they appear only in the enlarged view.
     Small,
     Large,
 }
@@ -69,7 +71,7 @@ impl Line {
 pub(crate) struct Figure {
     file: String,
     error: Option<String>,
-    thumbnail: Thumbnail,
+    thumbnail: Option<Thumbnail>,
     overlay: Option<Overlay>,
     lines: Vec<Line>,
     /// Whether the lines are an answer, which needs more room than labels.
@@ -93,16 +95,17 @@ impl Figure {
         let mut figure = Figure {
             file: redact(&tile.image.file),
             error: None,
-            thumbnail: thumbnail_of(tile),
+            thumbnail: tile.has_picture().then(|| thumbnail_of(tile)),
             overlay: None,
             lines: Vec::new(),
-            is_answer: matches!(tile.content, Content::Answer(_)),
-            correction: tile.correction().map(String::from),
+            is_answer: tile.is_answer(),
+            correction: None,
             neighbors: Vec::new(),
         };
         match &tile.content {
-            Content::Error(error) => figure.error = Some(error.clone()),
-            Content::Labels { ranking, .. } => {
+            Content::Error(error) | Content::BadAnswer(error) => figure.error = Some(error.clone()),
+            Content::Labels { ranking, correction } => {
+                figure.correction = correction.clone();
                 for (label, confidence) in ranking {
                     figure.lines.push(Line::new(label, percent(f64::from(*confidence))));
                 }
@@ -125,6 +128,14 @@ impl Figure {
         }
         figure
     }
+
+    /// Returns the id of the enlarged view. A notebook joins several galleries in one page, so the
+    /// id stands for the content, and two views with one id look the same.
+    fn view_id(&self) -> String {
+        let lines = Vec::from_iter(self.lines.iter().map(|line| (&line.name, &line.value)));
+        let jpeg = if let Some(Thumbnail::Jpeg(jpeg)) = &self.thumbnail { &jpeg[..] } else { &[] };
+        format!("view-{:016x}", hash(&(&self.file, lines, &self.correction, Digest::of(jpeg))))
+    }
 }
 
 /// The boxes of an image, in its pixels.
@@ -137,16 +148,13 @@ struct Overlay {
 struct Shape {
     drawn: DrawnBox,
     color: String,
-    /// The area of the caption, unless the caption appears only as a tooltip.
+    /// The area of the caption, if there is room for it.
     caption_area: Option<Rectangle>,
 }
 
 impl Overlay {
     fn new(image: &DrawnImage, size: Size, palette: &mut Palette) -> Overlay {
-        let caption_areas = match size {
-            Size::Small => vec![None; image.boxes.len()],
-            Size::Large => place_captions(image),
-        };
+        let caption_areas = place_captions(image, size);
         let mut shapes = Vec::new();
         for (drawn, caption_area) in image.boxes.iter().zip(caption_areas) {
             let color = palette.color_of(&drawn.label);
@@ -160,9 +168,10 @@ impl Overlay {
 
 /// Returns a line for each label, with its number of detections or the confidence of the only one.
 fn count_classes(image: &DrawnImage, palette: &mut Palette) -> Vec<Line> {
-    let predictions = Vec::from_iter(image.boxes.iter().filter_map(DrawnBox::prediction));
+    let boxes = || image.boxes.iter().chain(&image.undrawn);
+    let predictions = Vec::from_iter(boxes().filter_map(DrawnBox::prediction));
     let mut lines: Vec<Line> = Vec::new();
-    for (drawn, (label, confidence)) in image.boxes.iter().zip(&predictions) {
+    for (drawn, (label, confidence)) in boxes().zip(&predictions) {
         if lines.iter().any(|line| line.name == *label) {
             continue;
         }
@@ -175,6 +184,10 @@ fn count_classes(image: &DrawnImage, palette: &mut Palette) -> Vec<Line> {
             name: label.clone(),
             value,
         });
+    }
+    if !image.undrawn.is_empty() {
+        let drawn = format!("{} of {} boxes", image.boxes.len(), predictions.len());
+        lines.push(Line::new("drawn:", drawn));
     }
     lines
 }

@@ -28,8 +28,8 @@ pub enum Coverage {
         /// The number of rows that have a result.
         results: u64,
     },
-    /// The latest rows.
-    Latest,
+    /// The rows before and after those of a page.
+    Nearby,
 }
 
 /// The embeddings of some rows. They are compared if they have a direction, and the same length as
@@ -73,7 +73,7 @@ impl NeighborSearch {
 
     /// Gives `tile`, which shows the given row at `position`, the nearest neighbors of that row.
     pub fn add_neighbors(&self, position: usize, tile: &mut Tile) {
-        if tile.is_error() {
+        if !tile.has_picture() {
             return;
         }
         let Ok(own) = self.positions.binary_search(&position) else {
@@ -127,7 +127,7 @@ impl NeighborSearch {
             Coverage::Random { results } => {
                 format!("only a random sample of the {} results", HumanCount(results))
             }
-            Coverage::Latest => "only a sample, the latest rows".into(),
+            Coverage::Nearby => "only a sample, the rows around this page".into(),
         };
         let mut text = format!(
             "The search covers {scope}, and compares {} by cosine similarity.",

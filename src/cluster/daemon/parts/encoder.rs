@@ -34,6 +34,7 @@ impl Encoder for PartEncoder {
         if let Some(labels) = &self.labels {
             table.record_labels(labels);
         }
+        table.record_prompt(layout.output);
         table.record_model(layout.model_record);
         let mut meter = self.cancellation.meter();
         for row in rows {

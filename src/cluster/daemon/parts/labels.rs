@@ -5,8 +5,7 @@
 
 use std::sync::Arc;
 
-use dlc_model::manifest::Manifest;
-use dlc_model::postprocess::classification::LabelSet;
+use dlc_model::postprocess::classification::parse_classes;
 use dlc_types::LocatedBlob;
 use dlc_types::job::OutputSpec;
 
@@ -37,12 +36,7 @@ pub(super) fn read_labels(
         Ok(content) => content,
         Err(_) => read_local(&reader.scrubber, file, FILE_BYTES_MAX)?,
     };
-    let parsed = match output.own_label_set() {
-        Some(_) => LabelSet::parse(&content).map(|set| set.labels),
-        None => Manifest::parse(&content, "").ok().map(|manifest| manifest.class_names()),
-    };
-    // If the file cannot be parsed, no node has computed a row with it, so no names are needed.
-    let labels: Arc<[String]> = parsed.unwrap_or_default().into();
+    let labels: Arc<[String]> = parse_classes(output, &content).into();
     *cached.lock() = Some(labels.clone());
     Ok(labels)
 }

@@ -6,8 +6,9 @@ use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::metrics::stages::JobStages;
 use dlc_types::model::precision::{ArithmeticChoices, Precision};
 use dlc_types::parts::{PartsSpec, RunSummary};
+use dlc_types::row::Row;
 use dlc_types::source::omissions::{Omissions, Tally};
-use dlc_types::{Digest, JobId, ModelName, NodeId, WallTime};
+use dlc_types::{Digest, FileName, JobId, ModelName, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::task_times::TaskTimes;
@@ -89,6 +90,20 @@ impl JobInfo {
     pub fn run(&self) -> Option<&RunSummary> {
         self.parts.as_ref()?.1.run()
     }
+
+    /// Returns the number of inputs that have kept the rows of earlier runs.
+    pub fn unchanged(&self) -> u64 {
+        self.parts.as_ref().map_or(0, |(_, progress)| progress.kept_rows())
+    }
+
+    /// Returns whether the job's table is not known to have rows of earlier runs.
+    pub fn has_computed_all_rows(&self) -> bool {
+        let table = self.parts.as_ref().and_then(|(_, progress)| progress.table.as_ref());
+        match table.zip(self.run()) {
+            Some((table, run)) => run.computed == table.rows,
+            None => self.unchanged() == 0,
+        }
+    }
 }
 
 /// A row of `job_stats`.
@@ -160,12 +175,24 @@ pub struct JobSummary {
     /// Where the job's input files are. Only the reply to
     /// [`Progress`](super::ReadRequest::Progress) has it.
     pub location: Option<FileLocation>,
+    /// The SDFS file that names the model's classes while the job runs. Only the reply to
+    /// [`Progress`](super::ReadRequest::Progress) has it.
+    pub label_file: Option<FileName>,
+    /// The last of the freed rows. Only the reply to [`Progress`](super::ReadRequest::Progress) has
+    /// them.
+    pub freed_sample: Vec<Row>,
     /// Where the job's rows went, if the cluster has
     /// [freed](crate::scheduler::JobCommand::FreeRows) them.
     pub rows_moved_to: Option<String>,
 }
 
 impl JobSummary {
+    /// Returns the accuracy that the job has counted, unless its table also has rows of earlier
+    /// runs, which the job has not counted.
+    pub fn accuracy(&self) -> Option<f64> {
+        self.info.accuracy.as_ref().filter(|_| self.info.has_computed_all_rows())?.ratio()
+    }
+
     /// Returns the exact or the estimated number of the job's inputs, or `None` if only a lower
     /// bound is known.
     pub fn expected_total(&self) -> Option<u64> {

@@ -118,4 +118,6 @@ pub enum EventTopic {
     Left,
     /// Any other change of the members or of the coordinator.
     Membership,
+    /// Missing replicas were copied. No node records this: `status` asks the coordinator.
+    Repair,
 }

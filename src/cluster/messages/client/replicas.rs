@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use dlc_types::{Blob, BlobId, DiskState, FileName, NodeId, Version};
+use dlc_types::{Blob, BlobId, DiskState, FileName, NodeId, Version, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of files in the reply to `UnderReplicated`.
@@ -21,6 +21,10 @@ pub struct UnderReplicated {
     pub missing_bytes: u64,
     /// The current repair throughput, in bytes per second.
     pub rate: u64,
+    /// Whether that throughput has been the same for long enough to predict the rest.
+    pub is_steady: bool,
+    /// The latest repairs that have ended under this coordinator, oldest first.
+    pub repairs: Vec<EndedRepair>,
     /// The number of all versions, under-replicated or not.
     pub versions: u64,
     /// The size of all versions in bytes, counting each version once.
@@ -36,17 +40,28 @@ pub struct UnderReplicated {
 }
 
 impl UnderReplicated {
-    /// Estimates the remaining repair time at the current rate. Returns `None` if repair is making
-    /// no progress.
+    /// Estimates the remaining repair time at the current rate. Returns `None` unless that rate is
+    /// steady.
     pub fn seconds_left(&self) -> Option<u64> {
         if self.total == 0 {
             return Some(0);
         }
-        if self.missing_bytes == 0 || self.rate == 0 {
+        if self.missing_bytes == 0 || self.rate == 0 || !self.is_steady {
             return None;
         }
         Some(self.missing_bytes.div_ceil(self.rate))
     }
+}
+
+/// A series of replicas that were copied without a long pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedRepair {
+    /// When the last replica was complete.
+    pub at: WallTime,
+    /// The number of copied replicas.
+    pub replicas: u64,
+    /// Their total size.
+    pub bytes: u64,
 }
 
 /// A file version that has too few replicas. The JSON field names are part of `under --json`.

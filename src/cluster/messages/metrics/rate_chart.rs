@@ -21,8 +21,10 @@ pub struct RateChart {
 pub struct RateSample {
     /// The time since the sample was taken, in milliseconds.
     pub age_ms: u64,
-    /// The job's `10_sec_rate` divided by its weight, in queries per second.
+    /// The job's `10_sec_rate`, in queries per second.
     pub rate: f64,
+    /// The job's weight, to which a fair rate is proportional.
+    pub weight: u32,
 }
 
 /// An event that explains a change of the rates.
@@ -32,7 +34,7 @@ pub struct Mark {
     pub age_ms: u64,
     /// What has happened.
     pub kind: MarkKind,
-    /// The node that has failed, or has taken over.
+    /// The node that has failed, was stopped, or has taken over.
     pub node: NodeId,
 }
 
@@ -42,6 +44,8 @@ pub struct Mark {
 pub enum MarkKind {
     /// The node was removed from the members as failed.
     Failure,
+    /// The node was stopped on request.
+    Stop,
     /// The node has replaced another node as the coordinator.
     Takeover,
 }

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use dlc_messages::client::{
-    JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
+    EndedRepair, JobStatus, JobSummary, LOCATED_MAX, PublishedModel, ReadRequest, Refusal, Reply,
     UNDER_REPLICATED_MAX, UnderReplicated, UnderReplicatedFile,
 };
 use dlc_messages::datasets::{DatasetFile, DatasetPage};
@@ -22,7 +22,7 @@ use dlc_types::source::address::is_below;
 use dlc_types::source::omissions::Omissions;
 use dlc_types::source::patterns::{Pattern, PatternError};
 use dlc_types::source::selection::split_root;
-use dlc_types::{DiskState, FileName, JobId, LocatedBlob, UploadedFile};
+use dlc_types::{DiskState, FileName, JobId, LocatedBlob, UploadedFile, WallTime};
 
 use super::Coordinator;
 use crate::context::Context;
@@ -84,6 +84,8 @@ impl Coordinator {
                 Reply::Jobs(vec![JobSummary {
                     omissions: job.omissions(),
                     location: Some(job.inputs.location()),
+                    label_file: Some(job.label_file().name.clone()),
+                    freed_sample: job.freed_sample.clone(),
                     ..self.describe_job(ctx, job)
                 }])
             }
@@ -213,7 +215,8 @@ impl Coordinator {
             versions: ctx.state.catalog.version_count() as u64,
             stored_bytes: ctx.state.catalog.total_bytes(),
             target: desired_replicas(&ctx.view) as u64,
-            rate: self.planner.repair_rate(ctx.now),
+            rate: self.planner.repairs().rate(ctx.now),
+            is_steady: self.planner.repairs().is_steady(ctx.now),
             disks: bad_disks.map(|member| (member.node.clone(), member.health.disk)).collect(),
             slow: members()
                 .filter(|member| member.health.is_slow)
@@ -241,6 +244,11 @@ impl Coordinator {
                 });
             }
         }
+        for repair in self.planner.repairs().ended(ctx.now, report.missing_bytes > 0) {
+            let age_ms = ctx.now.since(repair.ended).as_millis() as u64;
+            let at = WallTime(ctx.wall_now().0.saturating_sub(age_ms));
+            report.repairs.push(EndedRepair { at, replicas: repair.replicas, bytes: repair.bytes });
+        }
         report
     }
 
@@ -258,6 +266,8 @@ impl Coordinator {
             has_unstored_rows: self.scheduler.has_unstored_rows(job),
             omissions: Omissions::default(),
             location: None,
+            label_file: None,
+            freed_sample: Vec::new(),
             rows_moved_to: job.rows_moved_to.clone(),
         }
     }

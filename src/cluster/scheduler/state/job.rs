@@ -10,11 +10,13 @@ use dlc_messages::client::{JobStats, JobStatus};
 use dlc_messages::model::Model;
 use dlc_messages::results::LoggedPart;
 use dlc_messages::scheduler::Canary;
+use dlc_types::encoding::stored::since;
 use dlc_types::job::JobSpec;
 use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::model::FileRef;
 use dlc_types::outcome::Outcome;
 use dlc_types::part_format::{PartFormat, TableFormat};
+use dlc_types::row::Row;
 use dlc_types::source::omissions::{Omissions, Skipped, Tally};
 use dlc_types::source::selection::Format;
 use dlc_types::{BlobId, InputSet, JobId, NodeId, WallTime};
@@ -81,6 +83,9 @@ pub struct Job {
     pub held: BTreeMap<NodeId, HeldRows>,
     /// Where the rows went, once they are [freed](dlc_messages::scheduler::JobCommand::FreeRows).
     pub rows_moved_to: Option<String>,
+    /// The last of the freed rows.
+    #[serde(deserialize_with = "since::<6, _, _>")]
+    pub freed_sample: Vec<Row>,
     /// What the job's tasks have measured.
     pub statistics: Statistics,
 }
@@ -330,6 +335,7 @@ impl Job {
             submitted_uptime: uptime,
             last_row_uptime: uptime,
             rows_moved_to: None,
+            freed_sample: Vec::new(),
             statistics: Statistics::new(uptime),
         }
     }

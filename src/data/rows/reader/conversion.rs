@@ -2,13 +2,40 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use serde_json::Value as Json;
 
 use crate::record::{Floats, Value};
-use crate::schema::ColumnType;
+use crate::schema::{Column, ColumnType};
+
+/// Converts the `value` that a file has in `column`. Returns `None` if that is impossible.
+pub(super) fn convert_cell(column: &Column, value: &Value) -> Option<Value> {
+    match (&column.kind, value) {
+        (ColumnType::Struct(_), Value::Null) => Some(Value::Null),
+        (_, Value::Text(_)) if column.is_untyped => Some(value.clone()),
+        _ if column.is_untyped => Some(Value::Text(to_json(value).to_string())),
+        (kind, _) => convert(kind, value),
+    }
+}
+
+/// Converts what JSON can hold. Bytes and times become null.
+fn to_json(value: &Value) -> Json {
+    match value {
+        Value::List(values) => values.iter().map(to_json).collect(),
+        Value::Fields(fields) => {
+            fields.iter().map(|(name, field)| (name, to_json(field))).collect()
+        }
+        Value::Text(text) => text.as_str().into(),
+        Value::Boolean(flag) => (*flag).into(),
+        _ => match value.to_integer().and_then(serde_json::Number::from_i128) {
+            Some(integer) => integer.into(),
+            None => value.to_float().into(),
+        },
+    }
+}
 
 /// Converts `value`, which has the form of a kept value, to the type `kind`. Returns `None` if that
 /// is impossible.
-pub(super) fn convert(kind: &ColumnType, value: &Value) -> Option<Value> {
+fn convert(kind: &ColumnType, value: &Value) -> Option<Value> {
     Some(match (kind, value) {
         (ColumnType::Optional(_), Value::Null) => Value::Null,
         (ColumnType::Optional(kind), _) => convert(kind, value)?,

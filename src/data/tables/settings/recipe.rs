@@ -248,6 +248,8 @@ fn options_of(output: &OutputSpec) -> Vec<(&'static str, Value)> {
         // The table decides these.
         default_scale: _,
         has_sent_size: _,
+        // The model's identity has the whole prompt.
+        prompt: _,
     } = output;
     let (tile, overlap) = tiling.map(|Tiling { size, overlap }| (size, overlap)).unzip();
     vec![

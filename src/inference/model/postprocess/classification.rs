@@ -45,6 +45,17 @@ pub struct LabelSet {
     pub head: LinearHead,
 }
 
+/// Returns the classes of a job's first model, in their order. `file` has the zero-shot labels if
+/// those [replace](OutputSpec::own_label_set) the classes, and otherwise the model's manifest. If it
+/// is invalid, no node has computed a row with it, so the result is empty.
+pub fn parse_classes(output: &OutputSpec, file: &[u8]) -> Vec<String> {
+    let classes = match output.own_label_set() {
+        Some(_) => LabelSet::parse(file).map(|set| set.labels),
+        None => Manifest::parse(file, "").ok().map(|manifest| manifest.class_names()),
+    };
+    classes.unwrap_or_default()
+}
+
 impl LabelSet {
     /// Serializes the label set as TOML, for [`OutputSpec::parameters`].
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -304,7 +315,7 @@ pub fn accuracy(spec: &OutputSpec, rows: &[Row], labels: &[String]) -> Accuracy 
     let names = ClassNames::of_model(labels);
     let mut truths = HashSet::new();
     for row in rows.iter().filter(|row| !row.is_update()) {
-        let Some(truth) = &row.truth else { continue };
+        let Some(truth) = row.true_label() else { continue };
         let predicted = prediction(&row.outcome).ok().flatten();
         let is_correct = predicted.is_some_and(|(label, _)| label == names.translate(truth));
         accuracy.labelled += 1;

@@ -104,7 +104,10 @@ fn find_departures(events: &[RecordedEvent]) -> BTreeMap<&str, Departure> {
             EventTopic::Failed => Departure::Failed,
             EventTopic::Stopped => Departure::Stopped,
             EventTopic::Left => Departure::Left,
-            EventTopic::Audit | EventTopic::Suspicion | EventTopic::Membership => continue,
+            EventTopic::Audit
+            | EventTopic::Suspicion
+            | EventTopic::Membership
+            | EventTopic::Repair => continue,
         };
         departures.insert(event.node.as_str(), departure);
     }

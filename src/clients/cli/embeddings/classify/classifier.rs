@@ -1,8 +1,10 @@
 //! A linear head, together with the table of embeddings that it labels.
 
 use dlc_client::jobs::PreparedJob;
+use dlc_client::registry::training;
 use dlc_client::{Client, registry};
 use dlc_datasets::{Match, Matcher};
+use dlc_evaluation::Overlap;
 use dlc_evaluation::{
     Classes, EndedJob, EvaluationError, Obstacle, RowsSummary, Thumbnails, report,
 };
@@ -23,7 +25,6 @@ use crate::embeddings::report_images::ReportImages;
 use crate::embeddings::{EmbeddingTable, Versions};
 use crate::jobs::evaluate::LabelledDataset;
 use crate::jobs::infer::InferArguments;
-use crate::models::training_data::{self, Overlap};
 use crate::output::accuracy::add_counted_accuracy;
 use crate::syntax::labels;
 
@@ -51,7 +52,7 @@ impl Classifier {
     ) -> Result<Classifier, CommandError> {
         let labels = arguments.labels.as_deref().map(labels::parse).transpose()?;
         let mut request = arguments.request_for(root);
-        request.dataset = training_data::real_path(&table.name);
+        request.dataset = training::real_path(&table.name);
         let kept = request.keep.iter().map(|name| find_column(&table, name));
         let kept = kept.collect::<Result<_, _>>()?;
         if arguments.table_model.is_some() {

@@ -34,7 +34,7 @@ pub(super) fn compare(
     let comparison = detection::compare(job, summary, &annotations)?;
     let warnings = warnings(summary, &annotations, &comparison);
     if let Some(target) = report {
-        target.write(&report::render_comparison(job, summary, &comparison, &warnings))?;
+        target.write(&report::render_comparison(job, summary, &comparison, &warnings)?)?;
     }
     // The warnings are part of the text, but not of the JSON, so print them separately.
     if caller.wants_json {

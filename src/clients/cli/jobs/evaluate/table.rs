@@ -16,7 +16,6 @@ use dlc_evaluation::metrics::CLASSES_MAX;
 use dlc_evaluation::{
     Classes, EndedJob, EvaluationError, Obstacle, Origin, RowsSummary, Thumbnails,
 };
-use dlc_model::postprocess;
 use dlc_model::postprocess::{classification, detection};
 use dlc_os::progress;
 use dlc_os::terminal::counted;
@@ -96,7 +95,7 @@ impl TableRows {
         action: &'static str,
         mut visit: impl FnMut(Row, Match) -> Result<(), EvaluationError>,
     ) -> Result<(), CommandError> {
-        let schema = postprocess::schema(&self.output);
+        let schema = columns::schema_of(&self.output);
         let mut matcher = self.dataset.as_ref().map(|dataset| dataset.truth().matcher());
         let bar = progress::files(self.row_count, action);
         if self.row_count == 0 {
@@ -205,6 +204,7 @@ impl TableRows {
             output: OutputSpec {
                 threshold: recorded.threshold.or(bound),
                 classes: recorded.kept_classes,
+                prompt: recorded.prompt,
                 ..self.output.clone()
             },
             rows: census.matched,

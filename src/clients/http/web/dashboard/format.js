@@ -9,6 +9,13 @@ export const formatNumber = (value) =>
 
 export const formatPercent = (fraction) => `${Math.round(100 * fraction)} %`;
 
+export const formatAccuracy = (ratio) => `accuracy ${(100 * ratio).toFixed(2)} %`;
+
+export const formatRate = (rate) => `${formatNumber(rate)}\u00a0images/s`;
+
+/** Orders nodes by their names, with `n9` before `n10`. */
+export const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
+
 // Returns the exact or the estimated number of a job's inputs, or else the number listed so far.
 export const expectedTotal = (job) => job.estimated_total ?? job.total;
 

@@ -4,6 +4,7 @@ import { $, element, update } from "../dom.js";
 import { linkTo } from "../location.js";
 import {
   expectedTotal,
+  formatAccuracy,
   formatCount,
   formatDataset,
   formatDuration,
@@ -21,9 +22,10 @@ const DETAILED_JOBS_MAX = 6;
 const NODES_NAMED = 8;
 
 const errorSuffix = (job) => (job.errors ? `, ${formatCount(job.errors, "error")}` : "");
-const accuracySuffix = (job) =>
-  job.accuracy == null ? "" : `, accuracy ${(100 * job.accuracy).toFixed(1)} %`;
-const details = (job) => errorSuffix(job) + accuracySuffix(job);
+const accuracySuffix = (job) => (job.accuracy == null ? "" : `, ${formatAccuracy(job.accuracy)}`);
+const unchangedSuffix = (job) =>
+  job.unchanged ? `, ${formatNumber(job.unchanged)} unchanged` : "";
+const details = (job) => unchangedSuffix(job) + errorSuffix(job) + accuracySuffix(job);
 const spans = (...texts) => texts.map((text) => element("span", {}, text));
 
 function problem(job, verb) {
@@ -69,15 +71,16 @@ function outlook(job) {
 
 function detailedRow(job) {
   const progress = `${formatNumber(job.count)} of ${formatTotal(job)}${details(job)}`;
-  const times = `${formatDuration(job.seconds)} so far${outlook(job)}`;
+  const times = `submitted ${formatDuration(job.seconds)} ago${outlook(job)}`;
   const nodes = formatList(job.assigned_nodes, ", ", NODES_NAMED);
+  const limit = job.limited_by ? `, limited by ${job.limited_by}` : "";
   return jobRow(
     job,
     "job",
     element("div", {}, element("b", {}, title(job)), ...spans(state(job))),
     progressBar(job),
     element("div", { className: "dim" }, ...spans(progress, times)),
-    element("div", { className: "dim" }, nodes && `on ${nodes}`),
+    element("div", { className: "dim" }, nodes && `on ${nodes}${limit}`),
     ...problem(job, "waits"),
   );
 }

@@ -3,7 +3,7 @@
 
 import { request } from "../api.js";
 import { $ } from "../dom.js";
-import { renderJob, resetJob } from "../job/page.js";
+import { markJobStale, renderJob, resetJob } from "../job/page.js";
 import { currentJob, linkTo } from "../location.js";
 import { renderEvents } from "./events.js";
 import { renderFiles } from "./files.js";
@@ -14,11 +14,25 @@ import { renderRates } from "./rates.js";
 import { renderRing } from "./ring.js";
 
 const POLL_PERIOD_MS = 1000;
+/** Figures are no longer fresh once the coordinator has not confirmed them for this long. */
+const FRESH_TIME_MS = 5000;
 /** The headline names at most this many nodes. */
 const NODES_NAMED = 3;
 
 /** The latest status. */
 let latest;
+/** Marks the page as stale, unless newer figures arrive first. A request can hang for long. */
+let staleTimer;
+
+function setStaleSince(time) {
+  document.body.classList.toggle("stale", time != null);
+  $("stale").hidden = time == null;
+  if (time == null) return;
+  $("stale").textContent =
+    `No fresh figures of jobs or files since ${time.toLocaleTimeString("en-GB")}.`;
+  if ($("health").className === "good") setHealth("warn", "waiting for the cluster …");
+  markJobStale();
+}
 
 function setHealth(className, textContent) {
   Object.assign($("health"), { className, textContent });
@@ -72,8 +86,12 @@ async function poll() {
     setHealth("bad", error instanceof TypeError ? unreachable : error.message);
   });
   setTimeout(poll, POLL_PERIOD_MS);
-  document.body.classList.toggle("stale", !status);
   if (!status) return;
+  if (status.coordinator != null) {
+    setStaleSince(null);
+    clearTimeout(staleTimer);
+    staleTimer = setTimeout(setStaleSince, FRESH_TIME_MS, new Date());
+  }
   latest = status;
   render(status);
 }
@@ -81,5 +99,6 @@ async function poll() {
 addEventListener("hashchange", () => {
   resetJob();
   if (latest) render(latest);
+  if (!$("stale").hidden) markJobStale();
 });
 poll();

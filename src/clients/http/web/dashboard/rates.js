@@ -1,5 +1,5 @@
-// The throughput chart. Rates are divided by job weight, so a fair schedule keeps all lines within
-// a band that is 10 % wide. The node keeps the history, so the chart is complete when a page opens.
+// The throughput chart. A fair schedule keeps the lines of all jobs of one weight within a band that
+// is 10 % wide. The node keeps the history, so the chart is complete when a page opens.
 
 import { $, svgElement } from "../dom.js";
 import { formatList, formatNumber, jobColor } from "./format.js";
@@ -35,16 +35,16 @@ function chooseScale(chart, running) {
   return 1.15 * top || 1;
 }
 
-/** Returns the mean rate at each time when several jobs ran, as samples from the oldest on. */
-function meanRates(chart) {
+/** Returns the fair rate of a job with this `weight` whenever it ran beside others, oldest first. */
+function fairRates(chart, weight) {
   const byAge = Map.groupBy(Object.values(chart.jobs).flat(), (sample) => sample.age_ms);
-  const means = [];
+  const rates = [];
   for (const [age_ms, samples] of byAge) {
-    if (samples.length < 2) continue;
-    const sum = samples.reduce((total, sample) => total + sample.rate, 0);
-    means.push({ age_ms, rate: sum / samples.length });
+    if (samples.length < 2 || samples.every((sample) => sample.weight !== weight)) continue;
+    const sum = samples.reduce((total, sample) => total + sample.rate / sample.weight, 0);
+    rates.push({ age_ms, rate: (weight * sum) / samples.length });
   }
-  return means.sort((a, b) => b.age_ms - a.age_ms);
+  return rates.sort((a, b) => b.age_ms - a.age_ms);
 }
 
 /** Divides `samples` at each gap in time. */
@@ -65,11 +65,13 @@ function points(samples, { x, y }, factor = 1) {
 }
 
 function fairnessBand(chart, axes) {
-  const runs = splitAtGaps(meanRates(chart));
+  const samples = Object.values(chart.jobs).flat();
+  const weights = [...new Set(samples.map((sample) => sample.weight))];
+  const runs = weights.flatMap((weight) => splitAtGaps(fairRates(chart, weight)));
   if (!runs.length) return [];
   const outline = (run) => `M${points(run, axes, 1.05)} ${points(run.toReversed(), axes, 0.95)}Z`;
   const fill = { fill: "var(--accent)", opacity: 0.2 };
-  const legend = "band: equal rates, within 10 %";
+  const legend = `band: ${weights.length > 1 ? "rates by weight" : "equal rates"}, within 10 %`;
   return [
     svgElement("path", { class: "band", d: runs.map(outline).join(""), ...fill }),
     svgElement("text", { x: axes.width / 2, y: HEIGHT - 4, "text-anchor": "middle" }, legend),
@@ -94,11 +96,12 @@ function groupIncidents(marks) {
 }
 
 function describeIncident(marks) {
-  const failures = marks.filter((mark) => mark.kind === "failure");
-  const failed = [...new Set(failures.map((mark) => mark.node))];
   const takeover = marks.findLast((mark) => mark.kind === "takeover");
   const phrases = [];
-  if (failed.length) phrases.push(`${formatList(failed.sort(), ", ", NODES_NAMED)} failed`);
+  for (const [kind, verb] of Object.entries({ failure: "failed", stop: "stopped" })) {
+    const nodes = new Set(marks.filter((mark) => mark.kind === kind).map((mark) => mark.node));
+    if (nodes.size) phrases.push(`${formatList([...nodes].sort(), ", ", NODES_NAMED)} ${verb}`);
+  }
   if (takeover) phrases.push(`${takeover.node} took over`);
   return phrases.join("; ");
 }
@@ -109,7 +112,8 @@ function incidentLine(marks, row, { x, width }) {
   // The line ends at its own label, above the labels of later incidents.
   const bottom = PLOT_BOTTOM - Math.min(row, LABELS_MAX) * LABEL_HEIGHT;
   const line = svgElement("line", { x1: left, x2: left, y1: PLOT_TOP, y2: bottom });
-  const group = svgElement("g", { class: "incident" }, svgElement("title", {}, text), line);
+  const kind = marks.some((mark) => mark.kind === "failure") ? "incident failure" : "incident";
+  const group = svgElement("g", { class: kind }, svgElement("title", {}, text), line);
   if (row >= LABELS_MAX) return group;
   // The label goes to the side of the line that has more room.
   const side = left > width / 2 ? { x: left - 4, "text-anchor": "end" } : { x: left + 4 };

@@ -1,7 +1,7 @@
 // The membership ring. Lengths are in the units of the SVG's `viewBox`.
 
 import { $, element, svgElement, update } from "../dom.js";
-import { formatList } from "./format.js";
+import { byName, formatList } from "./format.js";
 
 const CENTER = 200;
 const RADIUS = 115;
@@ -70,7 +70,7 @@ function notableMembers(nodes) {
 
 export function renderRing(members, departed) {
   const nodes = [...members, ...departed];
-  nodes.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  nodes.sort(byName);
   const layout = {
     dotRadius: Math.max(2, Math.min(16, 300 / nodes.length)),
     showsCaptions: nodes.length <= CAPTIONS_MAX,

@@ -4,6 +4,7 @@ import { download, request } from "../api.js";
 import { hasEnded } from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
 import { currentJob } from "../location.js";
+import { canDownload } from "./results.js";
 
 const ACTIONS = {
   pause: (id) => request(`jobs/${id}/pause`, { method: "POST" }),
@@ -18,6 +19,7 @@ const ACTIONS = {
 const button = (name, text) => element("button", { type: "button", name }, text);
 
 function buttons(job) {
+  if (hasEnded(job) && !canDownload()) return [];
   if (job.status === "COMPLETED") return [button("download", "Download Parquet")];
   if (hasEnded(job)) return [button("partial", "Download the rows that exist")];
   const toggle = job.status === "PAUSED" ? button("resume", "Resume") : button("pause", "Pause");
@@ -29,10 +31,11 @@ export function renderActions(job) {
 }
 
 $("job-actions").onclick = async ({ target }) => {
+  const job = currentJob();
   update($("action-error"));
   try {
-    await ACTIONS[target.name]?.(currentJob());
+    await ACTIONS[target.name]?.(job);
   } catch (error) {
-    update($("action-error"), error.message);
+    if (job === currentJob()) update($("action-error"), error.message);
   }
 };

@@ -1,6 +1,6 @@
 // Where the time of a job goes, what each node does for it, and what it has left out.
 
-import { formatDuration, formatNumber, formatPercent } from "../dashboard/format.js";
+import { byName, formatDuration, formatNumber, formatPercent } from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
 
 const STAGES = ["reading", "decoding", "inference", "waiting"];
@@ -13,12 +13,13 @@ function table(headings, rows) {
   return element("table", {}, element("thead", {}, row("th", headings)), body);
 }
 
-/** Returns a list of named bars. Each entry is `{ name, value, text }`. */
+/** Returns a list of named bars. Each entry is `{ name, value, text, remark? }`. */
 export function barChart(entries, max = Math.max(...entries.map((entry) => entry.value)) || 1) {
-  const bar = ({ name, value, text }) => [
-    element("span", { title: name }, name),
+  const bar = ({ name, value, text, remark }) => [
+    element("span", { className: "name", title: name }, name),
     element("progress", { max, value, ariaHidden: true }),
-    element("span", { className: "dim" }, text),
+    element("span", { className: "value dim" }, text),
+    ...(remark ? [element("span", { className: "remark dim" }, remark)] : []),
   ];
   return element("div", { className: "bars" }, ...entries.flatMap(bar));
 }
@@ -40,16 +41,17 @@ function modelChart({ models, limited_by }) {
   return [barChart(entries), note("The time of inference, by model.")];
 }
 
-function nodeTable({ nodes, model, arithmetic }, devices) {
+function nodeTable({ nodes }) {
   if (!nodes.length) return note("No task has finished yet.");
   const cells = (node) => {
-    const loaded = devices.find((entry) => entry.node === node.name && entry.model === model);
-    const device = loaded?.device.replace(/^the /, "") ?? (node.gpu ? "GPU" : "CPU");
     const counts = [node.images, node.rate ?? 0].map(formatNumber);
-    const hardware = [device, arithmetic[node.name]].filter(Boolean).join(", ");
-    return [node.name, hardware, ...counts, formatPercent(node.busy ?? 0)];
+    const busy = formatPercent(node.gpu_busy ?? node.busy ?? 0);
+    const device = [node.device];
+    if (node.gpu)
+      device.push(element("div", { className: "dim" }, `limited by ${node.limited_by}`));
+    return [node.name, element("div", {}, ...device), ...counts, busy];
   };
-  const sorted = nodes.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  const sorted = nodes.toSorted(byName);
   return table(["Node", "Device", "Images", "Images/s", "Busy"], sorted.map(cells));
 }
 
@@ -87,9 +89,9 @@ function tableWarnings({ missing_parts, prune_refusal }) {
   return warnings.map((text) => element("p", { className: "warn" }, text));
 }
 
-/** Shows the response of `/api/jobs/ID`. `devices` comes from `/api/status`. */
-export function renderDetails(job, devices) {
+/** Shows the response of `/api/jobs/ID`. */
+export function renderDetails(job) {
   update($("stages"), ...stageChart(job), ...modelChart(job));
-  update($("nodes"), nodeTable(job, devices), ...arithmeticNotes(job));
+  update($("nodes"), nodeTable(job), ...arithmeticNotes(job));
   update($("omissions"), omissionList(job.omissions), ...tableWarnings(job));
 }

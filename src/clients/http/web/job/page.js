@@ -3,9 +3,12 @@
 import { request } from "../api.js";
 import {
   expectedTotal,
+  formatAccuracy,
+  formatCount,
   formatDataset,
   formatDuration,
   formatNumber,
+  formatRate,
   formatTotal,
   hasEnded,
 } from "../dashboard/format.js";
@@ -13,27 +16,36 @@ import { $, element, update } from "../dom.js";
 import { currentJob, token } from "../location.js";
 import { renderActions } from "./actions.js";
 import { renderDetails } from "./details.js";
-import { refreshResults, resetResults } from "./results.js";
+import { refreshResults, resetResults, showFreedRows } from "./results.js";
 
 const NO_TOKEN =
   "Images, names and actions need a token: `dlc dashboard` prints an address that has one.";
 
 let isLoadingDetails = false;
+/** The latest status of the job that is shown, if any. */
+let shownJob = null;
 
 function setNotice(text) {
   update($("job-notice"), text);
   $("job-notice").hidden = !text;
 }
 
-function describeProgress(job) {
+function describeTime(job) {
+  const duration = formatDuration(job.seconds);
+  if (hasEnded(job)) return [formatRate(job.rate_total), `took ${duration}`];
+  if (job.status !== "IN_PROGRESS") return [`submitted ${duration} ago`];
+  const left = job.eta_s == null ? [] : [`${formatDuration(job.eta_s)} left`];
+  return [formatRate(job.rate_10s), `submitted ${duration} ago`, ...left];
+}
+
+function describeProgress(job, isFresh) {
   const noun = expectedTotal(job) === 1 ? "image" : "images";
   const parts = [`${formatNumber(job.count)} of ${formatTotal(job)} ${noun}`];
-  if (job.errors) parts.push(`${formatNumber(job.errors)} with errors`);
-  if (job.accuracy != null) parts.push(`accuracy ${(100 * job.accuracy).toFixed(1)} %`);
-  const rate = hasEnded(job) ? job.rate_total : job.rate_10s;
-  parts.push(`${formatNumber(rate)}\u00a0images/s`);
-  parts.push(`${hasEnded(job) ? "took" : "running for"} ${formatDuration(job.seconds)}`);
-  if (job.eta_s != null) parts.push(`${formatDuration(job.eta_s)} left`);
+  if (job.unchanged) parts[0] += ` computed, ${formatNumber(job.unchanged)} unchanged`;
+  if (job.errors) parts.push(formatCount(job.errors, "error row"));
+  // With a token, the page has the accuracy of all rows.
+  if (!token && job.accuracy != null) parts.push(formatAccuracy(job.accuracy));
+  if (isFresh || hasEnded(job)) parts.push(...describeTime(job));
   return parts.join(" · ");
 }
 
@@ -45,29 +57,31 @@ function describeFairShare(job) {
   return `It is held to the rate of job ${job.held_back_by}, ${cause}: ${remedy}.`;
 }
 
-function renderProgress(job) {
-  const state = job.status.toLowerCase().replace("_", " ");
+function renderProgress(job, isFresh) {
+  const status = job.status.toLowerCase().replace("_", " ");
+  const state = isFresh || hasEnded(job) ? status : `last seen ${status}`;
   const subject = job.dataset == null ? job.type : `${job.type} on ${formatDataset(job)}`;
   const verb = hasEnded(job) ? "It has failed" : "It waits";
   update(
     $("job-progress"),
     element("p", {}, element("b", { id: "job-state" }, state), " · ", subject),
     element("progress", { max: expectedTotal(job) || 1, value: job.count, ariaLabel: "Progress" }),
-    element("p", { className: "dim" }, describeProgress(job)),
+    element("p", { className: "dim" }, describeProgress(job, isFresh)),
     element("p", { hidden: job.held_back_by == null }, describeFairShare(job)),
     element("p", { className: "warn" }, job.problem ? `${verb}: ${job.problem}` : ""),
   );
 }
 
-async function loadDetails(id, devices) {
+async function loadDetails(id) {
   isLoadingDetails = true;
   try {
     const details = await request(`jobs/${id}`);
     if (id !== currentJob()) return;
-    renderDetails(details, devices);
+    renderDetails(details);
+    if (details.moved_to != null) showFreedRows();
     setNotice("");
   } catch (error) {
-    setNotice(error.message);
+    if (id === currentJob()) setNotice(error.message);
   } finally {
     isLoadingDetails = false;
   }
@@ -75,9 +89,16 @@ async function loadDetails(id, devices) {
 
 /** Forgets the job that was shown before. */
 export function resetJob() {
-  for (const id of ["job-progress", "job-actions", "stages", "nodes", "omissions"]) update($(id));
+  shownJob = null;
+  for (const id of ["job-progress", "job-actions", "action-error"]) update($(id));
+  for (const id of ["stages", "nodes", "omissions"]) update($(id));
   setNotice("");
   resetResults();
+}
+
+/** Takes back what the page says about the present, because the cluster no longer confirms it. */
+export function markJobStale() {
+  if (shownJob) renderProgress(shownJob, false);
 }
 
 /** Shows the job `id`. Without a coordinator, the page keeps its previous content. */
@@ -86,11 +107,11 @@ export function renderJob(id, status) {
   if (status.coordinator == null) return;
   $("job-private").hidden = !token || !job;
   if (!job) return setNotice(`There is no job ${id}.`);
-  renderProgress(job);
+  shownJob = job;
+  renderProgress(job, true);
   if (!token) return setNotice(NO_TOKEN);
   renderActions(job);
-  $("mistakes-filter").hidden = job.accuracy == null;
-  $("tiles").classList.toggle("unjudged", job.accuracy == null);
+  $("errors-filter").hidden = !job.errors && !job.unchanged && !$("errors").checked;
   refreshResults();
-  if (!isLoadingDetails) loadDetails(id, status.devices);
+  if (!isLoadingDetails) loadDetails(id);
 }

@@ -1,113 +1,157 @@
-// The latest rows of a job: the distribution of their labels, and a gallery.
+// The rows of a job: their figures, and one page of tiles.
 
-import { request, requestImage } from "../api.js";
-import { formatNumber } from "../dashboard/format.js";
+import { request } from "../api.js";
+import { formatCount, formatNumber } from "../dashboard/format.js";
 import { $, element, update } from "../dom.js";
 import { currentJob } from "../location.js";
 import { barChart } from "./details.js";
-import { createTile } from "./tiles.js";
+import { filterParameters, onFilterChange, renderFilters, resetFilters } from "./filters.js";
+import { renderTiles } from "./tiles.js";
+import { enlargedView, onLeavingPage } from "./viewer.js";
 
 /** The interval between refreshes of the gallery, long enough to look at the images. */
 const REFRESH_PERIOD_MS = 5000;
 const BARS_MAX = 10;
 
-/** The tiles that are shown. A refresh reuses them, to avoid reloading their images. */
-let tiles = new Map();
+/** The response that is shown, if any. */
+let shown = null;
+/** Whether the last request has found the job's rows in the cluster. */
+let hasRows = false;
+let isLoading = false;
 let nextRefresh = 0;
 /** Counts the requests, so that a late response does not replace a newer one. */
 let generation = 0;
 
-/** Resolves with the URL of a row's image, or with null if the job's images have expired. */
-async function imageOf(job, row) {
-  if (!$("expired").hidden) return null;
-  try {
-    return await requestImage(`jobs/${job}/images/${row}`);
-  } catch (error) {
-    // The images can expire while the page is open.
-    if (error.code !== "images_expired" || job !== currentJob()) throw error;
-    $("expired").hidden = false;
-    return null;
-  }
+export const canDownload = () => hasRows;
+
+function showText(id, ...content) {
+  update($(id), ...content);
+  $(id).hidden = !content.length;
 }
 
-function renderTiles(job, rows) {
-  const kept = tiles;
-  tiles = new Map();
-  for (const { row, neighbors, html } of rows) {
-    const ids = [row, ...neighbors];
-    // A list may name a file several times, and the neighbors of a row change while its job runs.
-    const key = ids.join();
-    tiles.set(key, kept.get(key) ?? createTile(html, (index) => imageOf(job, ids[index])));
-  }
-  $("tiles").replaceChildren(...tiles.values());
-}
-
-function renderLabels({ labels, sampled }) {
-  $("labels-card").hidden = !labels.length;
-  $("filters").hidden = !labels.length && !$("label").value;
+function renderLabels({ labels, label_count, sampled, total, final, moved_to }) {
+  // The labels of a sample would be taken for those of the table.
+  $("labels-card").hidden = !labels.length || moved_to != null;
   const entry = ({ label, count }) => ({ name: label, value: count, text: formatNumber(count) });
+  let scope = final ? `all ${formatCount(total, "row")}` : `${formatCount(sampled, "row")} so far`;
+  if (sampled < total)
+    scope = `the newest ${formatNumber(sampled)} of ${formatCount(total, "row")}`;
   const others =
-    labels.length > BARS_MAX ? `, beside ${labels.length - BARS_MAX} other labels` : "";
-  const scope = `In the latest ${formatNumber(sampled)} rows${others}.`;
+    label_count > BARS_MAX ? `, beside ${formatCount(label_count - BARS_MAX, "other label")}` : "";
   update(
     $("labels"),
     barChart(labels.slice(0, BARS_MAX).map(entry)),
-    element("p", { className: "dim" }, scope),
+    element("p", { className: "dim" }, `In ${scope}${others}.`),
   );
-  // Changing the options would close the open list.
-  if (document.activeElement === $("label")) return;
-  const selected = $("label").value;
-  const names = new Set([selected, ...labels.map(({ label }) => label)].filter(Boolean));
-  const options = [...names].sort().map((name) => new Option(name, name, false, name === selected));
-  $("label").replaceChildren(new Option("All labels", ""), ...options);
 }
 
-function describeMatches({ matches, sampled, search_scope }, isFiltered) {
-  if (!sampled) return "No rows yet.";
-  if (search_scope) return `The latest rows, each with its nearest neighbors. ${search_scope}`;
-  if (!isFiltered) return "The latest rows.";
-  return `${formatNumber(matches)} of the latest ${formatNumber(sampled)} rows match.`;
+function describeRange({ rows, skip, matches, total, final, moved_to }, isFiltered) {
+  const all = formatCount(total, "row");
+  if (!total) return final ? "No rows." : "No rows yet.";
+  const range = `${formatNumber(skip + 1)} to ${formatNumber(skip + rows.length)}`;
+  if (!isFiltered) {
+    return moved_to == null ? `${range} of ${all}, newest first.` : `The last ${all}.`;
+  }
+  const scope = moved_to == null ? all : `the last ${all}`;
+  const found = `${formatNumber(matches)} of ${scope} ${matches === 1 ? "matches" : "match"}`;
+  return rows.length < matches ? `${found}: here are ${range}.` : `${found}.`;
 }
 
-async function load() {
+function describeRows(gallery, isFiltered) {
+  const { counting, searched, total, search_scope } = gallery;
+  if (counting && searched < total) {
+    return `Reading the table: ${formatNumber(searched)} of ${formatCount(total, "row")} …`;
+  }
+  const range = describeRange(gallery, isFiltered);
+  return search_scope && total ? `${range} Each has its nearest neighbors. ${search_scope}` : range;
+}
+
+function renderPager({ skip, matches, page_size }) {
+  $("pager").hidden = matches <= page_size && skip === 0;
+  // A disabled button would lose the focus.
+  $("newer").ariaDisabled = skip === 0;
+  $("older-rows").ariaDisabled = skip + page_size >= matches;
+  $("first").max = matches;
+  if (document.activeElement !== $("first")) $("first").value = skip + 1;
+}
+
+function render(job, gallery, isFiltered) {
+  const { accuracy, prompt, moved_to, warning } = gallery;
+  update($("accuracy"), accuracy ?? "");
+  showText("prompt", ...(prompt ? [element("b", {}, "Prompt: "), prompt] : []));
+  showText("moved", ...(moved_to ? [`The rows went to ${moved_to}.`] : []));
+  showText("rows-warning", ...(warning ? [warning] : []));
+  update($("matches"), describeRows(gallery, isFiltered));
+  $("expired").hidden = !gallery.images_expired;
+  $("tiles").classList.toggle("unjudged", !gallery.has_true_classes);
+  renderLabels(gallery);
+  renderFilters(gallery);
+  renderPager(gallery);
+  renderTiles(job, gallery.rows);
+}
+
+/** Shows the page after the newest `skip` matches. `of` is the number of all matches, if known. */
+async function load(skip, of) {
   const job = currentJob();
-  const mistakes = $("mistakes").checked;
-  const filter = Object.entries({ label: $("label").value, below: $("below").value, mistakes });
-  const query = new URLSearchParams(filter.filter(([, value]) => value));
+  const query = filterParameters();
+  const isFiltered = query.size > 0;
+  if (skip > 0) query.set("skip", skip);
+  if (of != null) query.set("of", of);
   generation += 1;
   const own = generation;
   nextRefresh = Infinity;
+  isLoading = true;
   const result = await request(`jobs/${job}/gallery?${query}`).catch((error) => error);
   if (own !== generation) return;
-  if (!result.final) nextRefresh = Date.now() + (result.sampled === 0 ? 0 : REFRESH_PERIOD_MS);
+  isLoading = false;
+  if (!result.final) nextRefresh = Date.now() + (result.total === 0 ? 0 : REFRESH_PERIOD_MS);
+  hasRows = !(result instanceof Error) && result.moved_to == null;
   if (result instanceof Error) return update($("matches"), result.message);
-  update($("matches"), describeMatches(result, query.size > 0));
-  $("expired").hidden = !result.images_expired;
-  $("rows-warning").hidden = !result.warning;
-  update($("rows-warning"), result.warning ?? "");
-  renderLabels(result);
-  renderTiles(job, result.rows);
+  shown = result;
+  render(job, result, isFiltered);
+  if (result.counting) load(skip, of);
+}
+
+/** Shows the page at `skip`, which refers to the matches that the shown page has counted. */
+function goTo(skip) {
+  return skip > 0 ? load(skip, shown.counting ? null : shown.matches) : load(0);
+}
+
+/** Turns to the newer page for -1, and to the older one for 1. Resolves with whether there is one. */
+async function turnPage(direction) {
+  const skip = Math.max(0, shown.skip + direction * shown.page_size);
+  if (skip === shown.skip || skip >= shown.matches) return false;
+  await goTo(skip);
+  return true;
 }
 
 /** Reloads the rows if a refresh is due, unless the user has switched off live updates. */
 export function refreshResults() {
   // New rows would replace an image that the user has enlarged.
-  if ($("tiles").querySelector(".enlarge:checked")) return;
-  if (Date.now() >= nextRefresh && ($("live").checked || !tiles.size)) load();
+  if (enlargedView() || Date.now() < nextRefresh) return;
+  if ($("live").checked || !shown?.total) goTo(shown?.skip ?? 0);
+}
+
+/** Replaces the rows by their sample, now that the job's command has freed them. */
+export function showFreedRows() {
+  if (shown?.moved_to == null && !isLoading && !enlargedView()) load(0);
 }
 
 export function resetResults() {
   generation += 1;
   nextRefresh = 0;
+  shown = null;
+  hasRows = false;
   renderTiles(null, []);
-  update($("matches"));
-  $("expired").hidden = true;
-  $("labels-card").hidden = true;
-  $("label").replaceChildren();
-  $("below").value = "";
-  $("mistakes").checked = false;
+  for (const id of ["matches", "accuracy"]) update($(id));
+  for (const id of ["expired", "labels-card", "pager", "prompt", "moved", "rows-warning"]) {
+    $(id).hidden = true;
+  }
+  resetFilters();
 }
 
-$("label").onchange = load;
-$("below").onchange = load;
-$("mistakes").onchange = load;
+onFilterChange(() => load(0));
+onLeavingPage(turnPage);
+$("newer").onclick = () => turnPage(-1);
+$("older-rows").onclick = () => turnPage(1);
+$("first").onchange = () => goTo(Math.floor($("first").valueAsNumber || 1) - 1);

@@ -1,9 +1,13 @@
 //! Finds the task of a table from the names of its columns.
 
 use dlc_datasets::{SavedTable, SavedTableError, is_of_classifier};
+use dlc_model::postprocess;
+use dlc_model::postprocess::answer::{RESERVED_COLUMNS, TOKEN_COLUMNS};
 use dlc_model::postprocess::classification::USUAL_TOP;
-use dlc_types::job::{BoxField, OutputSpec};
+use dlc_rows::{Schema, TableReader};
+use dlc_types::job::{BoxField, ExtraColumn, OutputSpec};
 use dlc_types::model::OutputKind;
+use dlc_types::source::kept::KeptType;
 
 /// Returns the task of `table`, and the columns that an evaluation or a report needs.
 pub(crate) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableError> {
@@ -13,6 +17,14 @@ pub(crate) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableEr
     if output.top.is_some() && find_element_fields(table, "top")?.is_none() {
         output.top = None;
     }
+    if output.kind == OutputKind::Raw
+        && let Some(fields) = answer_fields(&columns)
+    {
+        output.kind = OutputKind::Answer;
+        output.answer = fields.into_iter().map(|name| (name.clone(), KeptType::Text)).collect();
+        return Ok(output);
+    }
+    output.also = table.newest().read(|reader| Ok(extra_columns(&reader)))?;
     if output.kind == OutputKind::Detection
         && let Some(fields) = find_element_fields(table, "boxes")?
     {
@@ -23,6 +35,43 @@ pub(crate) fn find_output(table: &SavedTable) -> Result<OutputSpec, SavedTableEr
         output.each_box = has("crop").then_some(OutputKind::Classification);
     }
     Ok(output)
+}
+
+/// Returns the columns to read from a table with this `output`.
+pub(super) fn schema_of(output: &OutputSpec) -> Schema {
+    let mut schema = postprocess::schema(output);
+    if output.calls_endpoint() {
+        // Only a page reads the fields, and CSV does not record their types.
+        schema.columns.truncate(output.answer.len());
+        schema.columns.iter_mut().for_each(|column| column.is_untyped = true);
+    }
+    schema
+}
+
+/// Returns the columns of an answer, if the table is that of a prompt. The kept columns are among
+/// them, because nothing tells them from the answer's lists.
+fn answer_fields(columns: &[String]) -> Option<Vec<&String>> {
+    let error = columns.iter().position(|name| name == "error")?;
+    if !columns[..error].windows(2).any(|names| names == TOKEN_COLUMNS) {
+        return None;
+    }
+    let is_field = |name: &&String| !RESERVED_COLUMNS.contains(&name.as_str());
+    Some(columns.iter().filter(is_field).collect())
+}
+
+/// Returns the columns in which `--also` has put the rows of a classifier. Only Parquet has the
+/// types that show them.
+fn extra_columns(reader: &TableReader) -> Vec<ExtraColumn> {
+    let mut columns = Vec::new();
+    for name in reader.columns() {
+        if let Some(KeptType::Struct(fields)) = reader.kept_type(name)
+            && fields.iter().map(|(field, _)| field).eq(["label", "confidence"])
+        {
+            let kind = OutputKind::Classification;
+            columns.push(ExtraColumn { name: name.clone(), kind, ..ExtraColumn::default() });
+        }
+    }
+    columns
 }
 
 /// Returns whether `table` has the boxes of a detector as CSV has them.

@@ -3,28 +3,25 @@
 
 use std::path::Path;
 
-use dlc_client::{Client, ClientError, datasets, registry};
 use dlc_datasets::Split;
 use dlc_model::manifest::Training;
-use dlc_os::progress;
 use dlc_storage::Glob;
-use dlc_types::Digest;
-use dlc_types::model::ModelOrigin;
-use dlc_types::source::address::is_in_bucket;
-use dlc_types::source::selection::{join_glob, split_root};
+use dlc_types::source::selection::split_root;
 
 /// How the dataset of a job relates to the dataset of a [`Training`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Overlap {
+pub enum Overlap {
+    /// They have no image in common.
     None,
     /// One dataset contains the other.
     Partial,
+    /// They are one dataset.
     Same,
 }
 
 impl Overlap {
     /// Compares the dataset that has these `addresses` with the dataset of `training`.
-    pub(crate) fn find(training: &Training, addresses: &[String]) -> Overlap {
+    pub fn find(training: &Training, addresses: &[String]) -> Overlap {
         let pairs = training.datasets.iter().flat_map(|learned| {
             addresses.iter().map(move |address| Overlap::of(learned.as_ref(), address.as_ref()))
         });
@@ -46,53 +43,11 @@ impl Overlap {
     }
 }
 
-/// Returns the training of the `model` of a job if `train` has made it, and the address of the job's
-/// `dataset`.
-///
-/// # Errors
-/// A request fails.
-pub(crate) fn find_training(
-    client: &mut Client,
-    model: Digest,
-    dataset: &str,
-) -> Result<Option<(Training, String)>, ClientError> {
-    let probe = registry::published(client)?.into_iter().find(|entry| {
-        let origin = &entry.model.origin;
-        entry.model.digest == model
-            && matches!(origin, ModelOrigin::LinearProbe { .. } | ModelOrigin::Composite(_))
-    });
-    let Some(probe) = probe else { return Ok(None) };
-    let Some(training) = registry::read_manifest(client, &probe)?.training else { return Ok(None) };
-    Ok(Some((training, address(client, dataset)?)))
-}
-
 /// Returns whether the glob in `address`, if it has one, selects `path` or files below it.
 fn selects(address: &Path, path: &Path) -> bool {
     let Some((root, Some(glob))) = split_root(&address.to_string_lossy()) else { return false };
     let (Ok(glob), Ok(rest)) = (Glob::new(&glob), path.strip_prefix(root)) else { return false };
     glob.matches(rest) || glob.may_match_below(rest)
-}
-
-/// Returns the address of a job's `dataset` that all its names have in common: a path without
-/// links, also for a directory that was uploaded.
-///
-/// # Errors
-/// The request fails.
-pub(crate) fn address(client: &mut Client, dataset: &str) -> Result<String, ClientError> {
-    if let Some((root, glob)) = split_root(dataset) {
-        let root = if is_in_bucket(&root) { root } else { real_path(&root) };
-        return Ok(join_glob(&root, glob.as_deref()));
-    }
-    Ok(match datasets::origin(client, dataset)? {
-        Some(origin) => join_glob(&origin.directory, origin.pattern.as_deref()),
-        None => dataset.into(),
-    })
-}
-
-/// Returns `path` without links, or as it is if this machine lacks it.
-pub(crate) fn real_path(path: &str) -> String {
-    let _watch = progress::watch(path.as_ref());
-    std::fs::canonicalize(path).map_or(path.into(), |real| real.to_string_lossy().into())
 }
 
 #[cfg(test)]

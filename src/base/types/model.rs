@@ -168,6 +168,11 @@ pub enum ModelOrigin {
 }
 
 impl ModelOrigin {
+    /// Returns whether the model is a linear probe, or may begin with one.
+    pub fn may_be_trained(&self) -> bool {
+        matches!(self, ModelOrigin::LinearProbe { .. } | ModelOrigin::Composite(_))
+    }
+
     /// Returns whether dlc may have exported the model to ONNX itself, from a repository on Hugging
     /// Face or a local checkpoint. Zero-shot labels need such an origin, because they are embedded
     /// by the original model's text encoder, in Python.

@@ -128,7 +128,9 @@ pub(crate) fn job_info(client: &mut Client) -> Result<CommandOutput, CommandErro
     let jobs = ask!(client.request(ReadRequest::Jobs), Reply::Jobs)?;
     let describe = |JobSummary { info: job, .. }: &JobSummary| {
         // Hide the accuracy of a running job, which could be mistaken for the final accuracy.
-        let accuracy = job.accuracy.as_ref().filter(|_| job.status.has_ended());
+        // A repeated run has counted only its new rows.
+        let is_of_table = job.status.has_ended() && job.has_computed_all_rows();
+        let accuracy = job.accuracy.as_ref().filter(|_| is_of_table);
         json!({
             "job": job.job, "type": job.model, "status": job.status, "batch_size": job.batch,
             "dataset": job.dataset, "digest": job.digest.to_string(), "problem": job.problem,

@@ -10,6 +10,7 @@ use dlc_client::jobs::JobResults;
 use dlc_client::jobs::{LastRows, RowLimit};
 use dlc_client::{ClientError, ErrorKind};
 use dlc_datasets::SavedTable;
+use dlc_model::postprocess::class_names::ClassNames;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::signals::Interruptible;
 use dlc_os::{links, parent, progress};
@@ -168,12 +169,15 @@ impl TableOutput {
         // The types of the kept columns are known only once the job has ended.
         let mut table = self.begin(rows.table_schema()?, &rows.model, caller)?;
         let bar = progress::files(summary.rows, "writing");
+        let names = ClassNames::of_model(&summary.labels);
         let mut sample = LastRows::new(SAMPLE_LIMIT);
         for (position, row) in (0..).zip(bar.wrap_iter(&mut rows)) {
             let row = row?;
             table.write_row(&row)?;
             if position as u64 + SAMPLE_ROWS as u64 >= summary.rows {
-                sample.insert(position, Row { kept: None, ..row });
+                // The cluster frees the model's classes with the rows.
+                let truth = row.true_label().map(|truth| names.translate(truth).into());
+                sample.insert(position, Row { truth, kept: None, ..row });
             }
         }
         let written = table.finish(|writer| {

@@ -144,9 +144,10 @@ impl<'a> Rows<'a> {
 
     /// Reads the last unwritten rows, as many as `limit` allows, and leaves the parts unread.
     pub(super) fn into_snapshot(mut self, limit: RowLimit) -> Result<Snapshot, ClientError> {
+        // A part that a worker writes from now on is left out, so that no row counts twice.
+        let stored = self.take_stored().into_iter().map(|(_, name)| PartId::Stored(name));
         let mut unwritten = self.last_unwritten(limit)?.into_rows();
         unwritten.retain(|row| !row.is_note());
-        let stored = self.take_stored().into_iter().map(|(_, name)| PartId::Stored(name));
         let files = self.table.iter().flat_map(|table| &table.files);
         let parts = files.map(|file| PartId::Table(*file)).chain(stored).rev().collect();
         let Rows { output, location, table, failover, .. } = self;

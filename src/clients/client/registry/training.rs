@@ -3,7 +3,6 @@
 use dlc_model::manifest::Training;
 use dlc_os::progress;
 use dlc_types::Digest;
-use dlc_types::model::ModelOrigin;
 use dlc_types::source::address::is_in_bucket;
 use dlc_types::source::selection::{join_glob, split_root};
 
@@ -19,11 +18,9 @@ pub fn find_training(
     model: Digest,
     dataset: &str,
 ) -> Result<Option<(Training, [String; 1])>, ClientError> {
-    let probe = registry::published(client)?.into_iter().find(|entry| {
-        let origin = &entry.model.origin;
-        entry.model.digest == model
-            && matches!(origin, ModelOrigin::LinearProbe { .. } | ModelOrigin::Composite(_))
-    });
+    let mut models = registry::published(client)?.into_iter();
+    let probe =
+        models.find(|entry| entry.model.digest == model && entry.model.origin.may_be_trained());
     let Some(probe) = probe else { return Ok(None) };
     let Some(training) = registry::read_manifest(client, &probe)?.training else { return Ok(None) };
     Ok(Some((training, [address(client, dataset)?])))

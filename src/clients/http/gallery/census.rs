@@ -17,6 +17,8 @@ use super::source::Source;
 
 /// After this time, a request begins no further part.
 const READING_TIME_MAX: Duration = Duration::from_secs(1);
+/// A part that could not be read is tried again after this time.
+const RETRY_TIME: Duration = Duration::from_secs(30);
 
 /// The figures of some rows.
 #[derive(Clone, Default)]
@@ -28,6 +30,8 @@ pub(super) struct Counts {
     pub(super) labels: BTreeMap<String, u64>,
     /// Only a census without a filter counts this too.
     pub(super) accuracy: Accuracy,
+    /// Whether the time has run out before all wanted parts were read.
+    pub(super) is_unfinished: bool,
 }
 
 impl Counts {
@@ -57,11 +61,18 @@ pub(super) struct Census {
     /// The number of matching rows in each of those parts.
     matches: BTreeMap<PartId, u64>,
     of_parts: Counts,
+    /// When and why each of these parts could not be read. They count as empty.
+    failures: BTreeMap<PartId, (Instant, String)>,
 }
 
 impl Census {
     pub(super) fn new(filter: Filter) -> Census {
-        Census { filter, matches: BTreeMap::new(), of_parts: Counts::default() }
+        Census {
+            filter,
+            matches: BTreeMap::new(),
+            of_parts: Counts::default(),
+            failures: BTreeMap::new(),
+        }
     }
 
     /// Reads further parts for a bounded time, but only until the newest rows have `enough`
@@ -71,14 +82,18 @@ impl Census {
         client: &mut Client,
         source: &mut Source,
         enough: u64,
-    ) -> Result<Counts, ClientError> {
+    ) -> Counts {
         let parts = source.parts().to_vec();
         let listed = BTreeSet::from_iter(&parts);
         // A repeated run replaces parts, and the sums cannot lose one part's share.
         if self.matches.keys().any(|part| !listed.contains(part)) {
             *self = Census::new(self.filter.clone());
         }
+        for (part, _) in self.failures.extract_if(.., |_, (at, _)| at.elapsed() > RETRY_TIME) {
+            self.matches.remove(&part);
+        }
         let deadline = Instant::now() + READING_TIME_MAX;
+        let mut is_unfinished = false;
         let mut found = 0;
         for part in &parts {
             if found >= enough {
@@ -86,16 +101,25 @@ impl Census {
             }
             if !self.matches.contains_key(part) {
                 if Instant::now() >= deadline {
+                    is_unfinished = true;
                     break;
                 }
-                let rows = source.read(client, part)?;
+                let rows = source.read(client, part).unwrap_or_else(|error| {
+                    self.failures.insert(part.clone(), (Instant::now(), error.to_string()));
+                    Vec::new()
+                });
                 self.matches.insert(part.clone(), self.of_parts.add(&rows, &self.filter, source));
             }
             found += self.matches[part];
         }
-        let mut counts = self.of_parts.clone();
+        let mut counts = Counts { is_unfinished, ..self.of_parts.clone() };
         counts.add(source.loose_rows(), &self.filter, source);
-        Ok(counts)
+        counts
+    }
+
+    /// Returns why some part could not be read.
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failures.values().next().map(|(_, reason)| reason.as_str())
     }
 
     /// Returns whether all parts of `source` are counted.

@@ -98,11 +98,11 @@ impl JobPages {
         let kind = source.output().kind;
         let has_labels = kind.is_classifier() || kind == OutputKind::Detection;
         let mut figures = Counts::default();
-        let mut are_figures_complete = true;
+        let mut failure = None;
         if has_labels {
             let census = self.census(&Filter::default());
-            figures = census.advance(client, source, u64::MAX)?;
-            are_figures_complete = census.is_complete(source);
+            figures = census.advance(client, source, u64::MAX);
+            failure = census.failure().map(String::from);
         }
 
         // Without labels and a filter, nothing needs the rows after the page, which may be many.
@@ -111,13 +111,18 @@ impl JobPages {
         let span = if is_searched { NEARBY_ROWS } else { PAGE_ROWS };
         let enough = if is_lazy { query.skip_among(source.row_count()) + span } else { u64::MAX };
         let census = self.census(&query.filter);
-        let counts = census.advance(client, source, enough)?;
+        let counts = census.advance(client, source, enough);
+        let failure = failure.or(census.failure().map(String::from));
         let is_complete = census.is_complete(source);
-        let is_counting = !is_complete && counts.matches < enough;
+        let is_counting = counts.is_unfinished;
         let matches = if is_lazy && !is_complete { source.row_count() } else { counts.matches };
         let skip = if is_counting { query.skip } else { query.skip_among(matches) };
 
-        let first = if is_searched { skip.min(matches.saturating_sub(span)) } else { skip };
+        let first = if is_searched {
+            skip.saturating_sub(span / 2).min(matches.saturating_sub(span))
+        } else {
+            skip
+        };
         let mut window = Window::new(skip - first, span);
         census.visit(client, source, first, |row| window.add(row))?;
         let is_all =
@@ -129,8 +134,8 @@ impl JobPages {
         let rows = Vec::from_iter(tiles.iter().map(|tile| self.describe_tile(tile)));
         let mut json = json!({
             "final": source.is_final(),
-            "counting": is_counting || !are_figures_complete,
-            "total": if is_complete { counts.rows } else { source.row_count() },
+            "counting": is_counting || figures.is_unfinished,
+            "total": if is_complete && failure.is_none() { counts.rows } else { source.row_count() },
             "searched": counts.rows,
             "sampled": figures.rows,
             "labels": describe_labels(&figures),
@@ -140,13 +145,11 @@ impl JobPages {
             "page_size": PAGE_ROWS,
             "search_scope": search.map(|search| search.describe(coverage)),
             "accuracy": null,
+            "unreadable": failure,
             "rows": rows,
         });
-        source.add_findings(
-            client,
-            are_figures_complete.then_some(&figures.accuracy),
-            &mut json,
-        )?;
+        let has_all_rows = !figures.is_unfinished && failure.is_none();
+        source.add_findings(has_all_rows.then_some(&figures.accuracy), &mut json);
         Ok(Page { json, tiles, location: source.location().cloned() })
     }
 

@@ -6,6 +6,7 @@ use dlc_client::{Client, ClientError, jobs};
 use dlc_evaluation::{RowsSummary, Score};
 use dlc_messages::client::{JobSummary, Refusal};
 use dlc_messages::results::FileLocation;
+use dlc_model::manifest::Training;
 use dlc_types::JobId;
 use dlc_types::job::OutputSpec;
 use dlc_types::metrics::accuracy::Accuracy;
@@ -22,10 +23,12 @@ pub(super) struct Source {
     snapshot: Option<Snapshot>,
     /// The classes of a classifier.
     pub(super) classes: Vec<String>,
+    /// The training of a classifier from `train`, and the address of the job's dataset.
+    training: Option<(Training, [String; 1])>,
 }
 
 impl Source {
-    /// Opens the rows of the job `id`. It takes the classes of an `earlier` source of that job.
+    /// Opens the rows of the job `id`. It takes what cannot change from an `earlier` source.
     pub(super) fn open(
         client: &mut Client,
         id: JobId,
@@ -37,9 +40,9 @@ impl Source {
         };
         let job = jobs::progress(client, id)?;
         let summary = snapshot.as_ref().and_then(|snapshot| snapshot.summary.as_ref());
-        let classes = match (summary, earlier, &job.label_file) {
+        let classes = match (summary, &earlier, &job.label_file) {
             (Some(summary), ..) => summary.labels.clone(),
-            (None, Some(earlier), _) => earlier.classes,
+            (None, Some(earlier), _) => earlier.classes.clone(),
             (None, None, Some(file)) if job.info.output.kind.is_classifier() => {
                 match jobs::read_classes(client, file, &job.info.output) {
                     // The model of an ended job may have been removed.
@@ -49,7 +52,14 @@ impl Source {
             }
             (None, None, _) => Vec::new(),
         };
-        Ok(Source { job, snapshot, classes })
+        let training = match earlier {
+            Some(earlier) => earlier.training,
+            None if job.info.may_be_trained => {
+                find_training(client, job.info.digest, &job.info.dataset)?
+            }
+            None => None,
+        };
+        Ok(Source { job, snapshot, classes, training })
     }
 
     pub(super) fn output(&self) -> &OutputSpec {
@@ -100,12 +110,7 @@ impl Source {
 
     /// Adds to `json` what the command that has run the job says about its table. `counted` is the
     /// accuracy of all rows, or `None` until they are read.
-    pub(super) fn add_findings(
-        &self,
-        client: &mut Client,
-        counted: Option<&Accuracy>,
-        json: &mut Value,
-    ) -> Result<(), ClientError> {
+    pub(super) fn add_findings(&self, counted: Option<&Accuracy>, json: &mut Value) {
         let info = &self.job.info;
         let summary = self.snapshot.as_ref().and_then(|snapshot| snapshot.summary.as_ref());
         let warning = summary.and_then(|summary| summary.vanished_warning());
@@ -115,16 +120,13 @@ impl Source {
 
         let accuracy = if self.is_sample() { info.accuracy.as_ref() } else { counted };
         json["has_true_classes"] = json!(accuracy.and_then(Accuracy::ratio).is_some());
-        let Some(accuracy) = accuracy.filter(|accuracy| accuracy.labelled > 0) else {
-            return Ok(());
-        };
+        let Some(accuracy) = accuracy.filter(|accuracy| accuracy.labelled > 0) else { return };
         let obstacle = summary.and_then(|summary| RowsSummary::of_job(summary).obstacle);
-        let training = find_training(client, info.digest, &info.dataset)?;
-        let training = training.as_ref().map(|(training, addresses)| (training, &addresses[..]));
+        let training =
+            self.training.as_ref().map(|(training, addresses)| (training, &addresses[..]));
         json["accuracy"] = match Score::new(accuracy, obstacle, training) {
             Ok(score) => json!(score.map(|score| score.to_string())),
             Err(reason) => json!(format!("No accuracy: {reason}.")),
         };
-        Ok(())
     }
 }

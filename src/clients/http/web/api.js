@@ -13,7 +13,7 @@ const TIMEOUT_MS = 30_000;
  * Rejects unless the server knows the token (HMAC challenge-response). The signed text includes the
  * port, so an impostor cannot relay the challenge to a real node.
  */
-async function authenticateServer(signal) {
+async function authenticateServer(options) {
   if (1000 * expiry < Date.now()) {
     throw new Error("this address has expired: `dlc dashboard` prints a new one");
   }
@@ -22,7 +22,7 @@ async function authenticateServer(signal) {
   const algorithm = { name: "HMAC", hash: "SHA-256" };
   const key = await crypto.subtle.importKey("raw", utf8(token), algorithm, false, ["sign"]);
   const expected = toHex(await crypto.subtle.sign("HMAC", key, utf8(`${port} ${nonce}`)));
-  const response = await fetch(`/api/proof?nonce=${nonce}&expiry=${expiry ?? ""}`, { signal });
+  const response = await fetch(`/api/proof?nonce=${nonce}&expiry=${expiry ?? ""}`, options);
   const body = await response.json().catch(() => null);
   if (!body?.proofs?.includes?.(expected)) {
     throw new Error("the server does not know this token: `dlc dashboard` prints a new one");
@@ -33,11 +33,11 @@ async function authenticateServer(signal) {
  * Sends a request to `/api/PATH`, and rejects on an error status. Every request uses a new
  * connection, so the server is authenticated each time.
  */
-async function send(path, method) {
-  const signal = AbortSignal.timeout(TIMEOUT_MS);
-  if (token) await authenticateServer(signal);
+async function send(path, method, priority = "auto") {
+  const options = { signal: AbortSignal.timeout(TIMEOUT_MS), priority };
+  if (token) await authenticateServer(options);
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
-  const response = await fetch(`/api/${path}`, { method, signal, headers });
+  const response = await fetch(`/api/${path}`, { ...options, method, headers });
   if (response.ok) return response;
   // A response to HEAD has no body, so repeat the request as GET to learn the error.
   if (method === "HEAD") return send(path, "GET");
@@ -53,7 +53,8 @@ export async function request(path, { method = "GET" } = {}) {
 
 /** Resolves with a `data:` URL of the JPEG at `/api/PATH`. An `img` element sends no token. */
 export async function requestImage(path) {
-  const bytes = new Uint8Array(await (await send(path, "GET")).arrayBuffer());
+  // The status must not wait behind the images of a page.
+  const bytes = new Uint8Array(await (await send(path, "GET", "low")).arrayBuffer());
   const binary = Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");
   return `data:image/jpeg;base64,${btoa(binary)}`;
 }

@@ -50,6 +50,8 @@ pub struct JobInfo {
     pub model: ModelName,
     /// The model's digest.
     pub digest: Digest,
+    /// Whether `train` may have made the model, which may then have learned the job's images.
+    pub may_be_trained: bool,
     /// The precision that the job allows.
     pub precision: Precision,
     /// The job's lifecycle state.

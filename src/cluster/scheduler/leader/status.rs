@@ -30,6 +30,7 @@ impl Scheduler {
             job: job.id,
             model: job.model.name.clone(),
             digest: job.model.digest,
+            may_be_trained: job.model.origin.may_be_trained(),
             precision: job.spec.model.precision,
             status: job.status(self.has_started(job.id)),
             submitted: job.submitted,

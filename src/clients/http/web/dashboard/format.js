@@ -9,7 +9,9 @@ export const formatNumber = (value) =>
 
 export const formatPercent = (fraction) => `${Math.round(100 * fraction)} %`;
 
-export const formatAccuracy = (ratio) => `accuracy ${(100 * ratio).toFixed(2)} %`;
+/** Formats the accuracy that a job has counted. Returns null if it may be of training images. */
+export const formatAccuracy = ({ accuracy, may_be_trained }) =>
+  accuracy == null || may_be_trained ? null : `accuracy ${(100 * accuracy).toFixed(2)} %`;
 
 export const formatRate = (rate) => `${formatNumber(rate)}\u00a0images/s`;
 

@@ -22,7 +22,7 @@ const DETAILED_JOBS_MAX = 6;
 const NODES_NAMED = 8;
 
 const errorSuffix = (job) => (job.errors ? `, ${formatCount(job.errors, "error")}` : "");
-const accuracySuffix = (job) => (job.accuracy == null ? "" : `, ${formatAccuracy(job.accuracy)}`);
+const accuracySuffix = (job) => (formatAccuracy(job) ? `, ${formatAccuracy(job)}` : "");
 const unchangedSuffix = (job) =>
   job.unchanged ? `, ${formatNumber(job.unchanged)} unchanged` : "";
 const details = (job) => unchangedSuffix(job) + errorSuffix(job) + accuracySuffix(job);

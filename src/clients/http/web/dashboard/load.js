@@ -22,8 +22,10 @@ function loadOf({ name }) {
   // A counter falls when a job leaves the history.
   const rate = (key) => Math.max(0, counter(last, key) - counter(first, key)) / seconds;
   const gpu = counter(last, "gpu");
-  const value = Math.min(1, rate(gpu ? "gpu_busy_s" : "busy_s"));
-  const busy = `${gpu ? "GPU " : ""}${formatPercent(value)} busy`;
+  // A node with a GPU may also run a job on its CPU.
+  const isOfGpu = gpu && (rate("gpu_busy_s") > 0 || rate("busy_s") === 0);
+  const value = Math.min(1, rate(isOfGpu ? "gpu_busy_s" : "busy_s"));
+  const busy = `${isOfGpu ? "GPU " : ""}${formatPercent(value)} busy`;
   const text = `${busy}, ${formatNumber(rate("images"))} images/s`;
   return { name, value, text, remark: gpu };
 }

@@ -44,7 +44,7 @@ function describeProgress(job, isFresh) {
   if (job.unchanged) parts[0] += ` computed, ${formatNumber(job.unchanged)} unchanged`;
   if (job.errors) parts.push(formatCount(job.errors, "error row"));
   // With a token, the page has the accuracy of all rows.
-  if (!token && job.accuracy != null) parts.push(formatAccuracy(job.accuracy));
+  if (!token && formatAccuracy(job)) parts.push(formatAccuracy(job));
   if (isFresh || hasEnded(job)) parts.push(...describeTime(job));
   return parts.join(" · ");
 }

@@ -12,6 +12,8 @@ import { enlargedView, onLeavingPage } from "./viewer.js";
 /** The interval between refreshes of the gallery, long enough to look at the images. */
 const REFRESH_PERIOD_MS = 5000;
 const BARS_MAX = 10;
+/** The errors that say that the rows were deleted or replaced. */
+const LOST_ROWS_CODES = ["not_found", "conflict"];
 
 /** The response that is shown, if any. */
 let shown = null;
@@ -47,6 +49,7 @@ function renderLabels({ labels, label_count, sampled, total, final, moved_to }) 
 
 function describeRange({ rows, skip, matches, total, final, moved_to }, isFiltered) {
   const all = formatCount(total, "row");
+  if (!total && moved_to != null) return "The cluster has kept no sample of the rows.";
   if (!total) return final ? "No rows." : "No rows yet.";
   const range = `${formatNumber(skip + 1)} to ${formatNumber(skip + rows.length)}`;
   if (!isFiltered) {
@@ -76,7 +79,8 @@ function renderPager({ skip, matches, page_size }) {
 }
 
 function render(job, gallery, isFiltered) {
-  const { accuracy, prompt, moved_to, warning } = gallery;
+  const { accuracy, prompt, moved_to, unreadable } = gallery;
+  const warning = unreadable ? `Some rows are left out: ${unreadable}` : gallery.warning;
   update($("accuracy"), accuracy ?? "");
   showText("prompt", ...(prompt ? [element("b", {}, "Prompt: "), prompt] : []));
   showText("moved", ...(moved_to ? [`The rows went to ${moved_to}.`] : []));
@@ -90,8 +94,12 @@ function render(job, gallery, isFiltered) {
   renderTiles(job, gallery.rows);
 }
 
-/** Shows the page after the newest `skip` matches. `of` is the number of all matches, if known. */
+/**
+ * Shows the page after the newest `skip` matches. `of` is the number of all matches, if known.
+ * Resolves with whether it has shown that page.
+ */
 async function load(skip, of) {
+  const wasEnlarged = !!enlargedView();
   const job = currentJob();
   const query = filterParameters();
   const isFiltered = query.size > 0;
@@ -102,14 +110,24 @@ async function load(skip, of) {
   nextRefresh = Infinity;
   isLoading = true;
   const result = await request(`jobs/${job}/gallery?${query}`).catch((error) => error);
-  if (own !== generation) return;
+  if (own !== generation) return false;
   isLoading = false;
   if (!result.final) nextRefresh = Date.now() + (result.total === 0 ? 0 : REFRESH_PERIOD_MS);
-  hasRows = !(result instanceof Error) && result.moved_to == null;
-  if (result instanceof Error) return update($("matches"), result.message);
+  hasRows = result.moved_to == null && !LOST_ROWS_CODES.includes(result.code);
+  if (result instanceof Error) {
+    update($("matches"), result.message);
+    return false;
+  }
+  // The user has enlarged an image meanwhile, so the next refresh must wait for that.
+  if (enlargedView() && !wasEnlarged) {
+    nextRefresh = 0;
+    return false;
+  }
   shown = result;
   render(job, result, isFiltered);
-  if (result.counting) load(skip, of);
+  // A running job keeps its pauses, because counting takes time from its node.
+  if (result.counting && result.final) nextRefresh = 0;
+  return true;
 }
 
 /** Shows the page at `skip`, which refers to the matches that the shown page has counted. */
@@ -121,15 +139,14 @@ function goTo(skip) {
 async function turnPage(direction) {
   const skip = Math.max(0, shown.skip + direction * shown.page_size);
   if (skip === shown.skip || skip >= shown.matches) return false;
-  await goTo(skip);
-  return true;
+  return goTo(skip);
 }
 
 /** Reloads the rows if a refresh is due, unless the user has switched off live updates. */
 export function refreshResults() {
   // New rows would replace an image that the user has enlarged.
   if (enlargedView() || Date.now() < nextRefresh) return;
-  if ($("live").checked || !shown?.total) goTo(shown?.skip ?? 0);
+  if ($("live").checked || !shown?.total || shown.counting) goTo(shown?.skip ?? 0);
 }
 
 /** Replaces the rows by their sample, now that the job's command has freed them. */

@@ -16,6 +16,8 @@ const lazyLoader = new IntersectionObserver(
 );
 
 async function loadThumbnail(image) {
+  if (image.dataset.isRequested) return;
+  image.dataset.isRequested = true;
   lazyLoader.unobserve(image);
   if (!$("expired").hidden) return image.remove();
   try {
@@ -31,6 +33,11 @@ async function loadThumbnail(image) {
       image.replaceWith(element("i", {}, `no preview: ${error.message}`));
     }
   }
+}
+
+/** Loads all images of a page that is to stay, before the node forgets its rows. */
+function loadAllUnlessLive() {
+  if (!$("live").checked) $("tiles").querySelectorAll("img").forEach(loadThumbnail);
 }
 
 /** Gives an enlarged `image` its larger version. If that fails, the thumbnail stays. */
@@ -78,4 +85,7 @@ export function renderTiles(job, rows) {
     const successor = grid.children[focused] ?? grid.lastElementChild;
     successor?.querySelector("button, [tabindex]")?.focus({ preventScroll: true });
   }
+  loadAllUnlessLive();
 }
+
+$("live").onchange = loadAllUnlessLive;

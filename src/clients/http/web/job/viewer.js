@@ -8,6 +8,7 @@ const DIRECTIONS = { ArrowLeft: -1, ArrowRight: 1 };
 
 /** Turns the page in a direction, and resolves with whether there is such a page. */
 let turnPage;
+let isTurning = false;
 
 export const enlargedView = () => $("tiles").querySelector(":popover-open");
 
@@ -19,7 +20,11 @@ const views = () => [...$("tiles").querySelectorAll("[popover]:has(.picture)")];
 
 async function goOn(view, direction) {
   let next = views()[views().indexOf(view) + direction];
-  if (!next && (await turnPage(direction))) next = views().at(direction > 0 ? 0 : -1);
+  if (!next) {
+    isTurning = true;
+    if (await turnPage(direction)) next = views().at(direction > 0 ? 0 : -1);
+    isTurning = false;
+  }
   if (!next) return recordInHistory();
   enlargedView()?.hidePopover();
   // The focus returns here when the view closes.
@@ -53,7 +58,7 @@ addEventListener("keydown", (event) => {
   // At full size, the arrow keys move the image. With Alt, they belong to the browser.
   if (!view || !direction || event.altKey || view.querySelector(".zoom").checked) return;
   event.preventDefault();
-  goOn(view, direction);
+  if (!isTurning) goOn(view, direction);
 });
 
 // After a reload, no view is enlarged.

@@ -115,7 +115,7 @@ fn answer_call(mut stream: TcpStream) -> std::io::Result<()> {
     let mut reader = BufReader::new(&stream);
     let head = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
     let length_of =
-        |line: String| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok();
+        |line: String| line.to_lowercase().strip_prefix("content-length: ")?.parse::<usize>().ok();
     let length: usize = head.filter_map(length_of).sum();
     reader.read_exact(&mut vec![0; length])?;
     let reason = if length > 20_000 { "length" } else { "stop" };

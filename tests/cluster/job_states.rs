@@ -13,7 +13,7 @@ use crate::job_page::{dashboard_url, says, split_url, start_cluster};
 use crate::shards::png;
 use crate::stall::Stall;
 
-fn write_job(dir: &Path, images: u8) {
+fn write_job(dir: &Path, images: usize) {
     save_model(dir.join("net.onnx"), columns(3, 4));
     fs::create_dir(dir.join("photos")).unwrap();
     for number in 0..images {
@@ -21,7 +21,7 @@ fn write_job(dir: &Path, images: u8) {
     }
 }
 
-fn stall(dir: &Path, number: u8) -> Stall {
+fn stall(dir: &Path, number: usize) -> Stall {
     Stall::new([dir.join(format!("photos/{number:03}.png"))].into_iter())
 }
 

@@ -1,22 +1,18 @@
 //! Linear classification heads on embeddings, and the training of linear probes.
 //!
 //! A head has one weight vector and one bias per class. The weights are either label embeddings
-//! (zero-shot), or are fitted to examples by L2-regularized multinomial logistic regression. The
-//! optimizer is full-batch accelerated gradient descent (Nesterov, "Introductory Lectures on Convex
-//! Optimization", 2004, section 2.2).
+//! (zero-shot), or are fitted to examples by L2-regularized multinomial logistic regression.
+
+mod lbfgs;
+mod loss;
 
 use ndarray::linalg::general_mat_mul;
-use ndarray::{Array, Array1, Array2, ArrayView1, Axis, Dimension, Zip, aview1};
+use ndarray::{Array1, Array2, ArrayView1, ArrayView2, Axis, aview1, s};
 use serde::{Deserialize, Serialize};
 
+use self::loss::Loss;
 use crate::vector::{normalize, softmax};
 
-/// Gradient descent iterations. More do not improve accuracy.
-const ITERATIONS: usize = 100;
-/// Weight of the summed loss relative to the L2 penalty (`C` in scikit-learn). A larger weight
-/// rarely changes the top label, but raises its probability. With this weight, 99.7 % of the
-/// predictions with a probability above 0.9 are correct on the flowers dataset.
-const LOSS_WEIGHT: f32 = 0.02;
 /// Lower bound on a feature's standard deviation, so that near-constant features are not amplified.
 const STD_MIN: f32 = 1e-3;
 
@@ -149,35 +145,12 @@ impl LinearHead {
 
     /// Fits a head to samples whose columns have mean 0 and variance 1.
     fn fit(samples: &Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
-        let mut counts = vec![0.0; classes];
-        for label in labels {
-            counts[*label] += 1.0;
-        }
-        // Each class gets the same total weight, however many samples it has.
-        let sample_weights: Array1<f32> =
-            labels.iter().map(|label| 1.0 / (classes as f32 * counts[*label])).collect();
-        let decay = 1.0 / (LOSS_WEIGHT * labels.len() as f32);
-        // The step is 1/L, where L bounds the curvature of the loss. The Hessian of softmax
-        // cross-entropy with respect to the logits has no eigenvalue above 0.5.
-        let step = 1.0 / (0.5 * largest_eigenvalue(samples, &sample_weights) + decay);
-        let mut weights = Parameter::new(Array2::zeros((classes, samples.ncols())));
-        let mut biases = Parameter::new(Array1::zeros(classes));
-        for iteration in 0..ITERATIONS {
-            let mut residuals = predict(samples, &weights.lookahead, biases.lookahead.view());
-            for (sample, label) in labels.iter().enumerate() {
-                residuals[[sample, *label]] -= 1.0;
-            }
-            residuals *= &sample_weights.view().insert_axis(Axis(1));
-            let mut gradient = residuals.t().dot(samples);
-            gradient.scaled_add(decay, &weights.lookahead);
-            // Nesterov's momentum schedule for convex functions, k / (k + 3).
-            let momentum = iteration as f32 / (iteration + 3) as f32;
-            weights.advance(&gradient, step, momentum);
-            // A bias has the constant input 1, so its curvature is at most 0.5, and a step of 1 is
-            // safe.
-            biases.advance(&residuals.sum_axis(Axis(0)), 1.0, momentum);
-        }
-        LinearHead { weights: weights.value, biases: biases.value.to_vec() }
+        let loss = Loss::new(samples.view(), labels, classes);
+        let length = samples.ncols();
+        let start = Array2::zeros((classes, length + 1));
+        let best = lbfgs::minimize(start, |parameters| loss.evaluate(parameters));
+        let weights = best.slice(s![.., ..length]).to_owned();
+        LinearHead { weights, biases: best.column(length).to_vec() }
     }
 
     /// Scales each embedding to length 1, and returns its logits, of which there is one per class.
@@ -227,38 +200,20 @@ impl LinearHead {
     /// Panics if the embeddings and the weights have different numbers of columns, or if there is
     /// not one bias per class.
     pub fn probabilities(&self, embeddings: &Array2<f32>) -> Vec<Vec<f32>> {
-        let probabilities = predict(embeddings, &self.weights, aview1(&self.biases));
+        let probabilities = predict(embeddings.view(), self.weights.view(), aview1(&self.biases));
         probabilities.outer_iter().map(|row| row.to_vec()).collect()
     }
 }
 
-/// A parameter that accelerated gradient descent optimizes.
-struct Parameter<D> {
-    value: Array<f32, D>,
-    /// Nesterov's lookahead point, at which the gradient is evaluated.
-    lookahead: Array<f32, D>,
-}
-
-impl<D: Dimension> Parameter<D> {
-    fn new(value: Array<f32, D>) -> Parameter<D> {
-        Parameter { lookahead: value.clone(), value }
-    }
-
-    fn advance(&mut self, gradient: &Array<f32, D>, step: f32, momentum: f32) {
-        let elements = Zip::from(&mut self.value).and(&mut self.lookahead).and(gradient);
-        elements.for_each(|value, lookahead, derivative| {
-            let next = *lookahead - step * derivative;
-            *lookahead = next + momentum * (next - *value);
-            *value = next;
-        });
-    }
-}
-
 /// Computes `softmax(samples * weightsᵀ + biases)`, with the shape `[samples, classes]`.
-fn predict(samples: &Array2<f32>, weights: &Array2<f32>, biases: ArrayView1<f32>) -> Array2<f32> {
+fn predict(
+    samples: ArrayView2<f32>,
+    weights: ArrayView2<f32>,
+    biases: ArrayView1<f32>,
+) -> Array2<f32> {
     // `dot` may return a column-major matrix, but `softmax` needs contiguous rows.
     let mut logits = Array2::zeros((samples.nrows(), weights.nrows()));
-    general_mat_mul(1.0, samples, &weights.t(), 0.0, &mut logits);
+    general_mat_mul(1.0, &samples, &weights.t(), 0.0, &mut logits);
     for mut row in logits.outer_iter_mut() {
         row += &biases;
         softmax(row.as_slice_mut().expect("the matrix is row-major"));
@@ -268,20 +223,6 @@ fn predict(samples: &Array2<f32>, weights: &Array2<f32>, biases: ArrayView1<f32>
 
 fn mean_row(matrix: &Array2<f32>) -> Array1<f32> {
     matrix.sum_axis(Axis(0)) / matrix.nrows() as f32
-}
-
-/// Estimates the largest eigenvalue of the weighted covariance matrix by power iteration. `weights`
-/// must sum to 1.
-fn largest_eigenvalue(samples: &Array2<f32>, weights: &Array1<f32>) -> f32 {
-    // Any initial vector works unless it is orthogonal to the dominant eigenvector.
-    let mut vector = Array2::from_shape_fn((1, samples.ncols()), |(_, n)| 1.0 + (n % 7) as f32);
-    let mut norm = 0.0;
-    for _ in 0..20 {
-        vector = (vector.dot(&samples.t()) * weights).dot(samples);
-        norm = vector.pow2().sum().sqrt().max(f32::MIN_POSITIVE);
-        vector /= norm;
-    }
-    norm
 }
 
 #[cfg(test)]

@@ -51,7 +51,8 @@ fn count_thumbnails(cluster: &Cluster, job: &str) -> usize {
     cluster.ok("n1", &["evaluate", job, "--report", "report.html"]);
     let html = std::fs::read_to_string(cluster.dir.join("report.html")).unwrap();
     let (mistakes, sample) = html.split_once("Sample of the results").unwrap();
-    assert_eq!([mistakes, sample].map(|part| part.matches("<figure>").count()), [4, 7]);
+    let (sample, errors) = sample.split_once("1 error row<").unwrap();
+    assert_eq!([mistakes, sample, errors].map(|part| part.matches("<figure>").count()), [4, 7, 1]);
     assert!(!html.contains("<hr"), "{html}");
     mistakes.matches("<img").count()
 }

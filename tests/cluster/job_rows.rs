@@ -147,7 +147,8 @@ struct Tables {
 fn run_jobs(site: &Site) -> Tables {
     let dir = &site.cluster.dir;
     save_model(dir.join("net.onnx"), columns(3, 2));
-    fs::write(dir.join("yolo.onnx"), yolov8()).unwrap();
+    fs::create_dir(dir.join("detector")).unwrap();
+    fs::write(dir.join("detector/yolo.onnx"), yolov8()).unwrap();
     fs::write(dir.join("labels.txt"), "cat\ndog").unwrap();
     // The directories are class numbers. 14 of the 76 images are broken, and 4 others are mistaken.
     let name = |number: u32| format!("pets/{}/{number:02}.png", number % 2);
@@ -167,7 +168,7 @@ fn run_jobs(site: &Site) -> Tables {
         let image = red_rectangle(180, 120, [3 * number, 20, 3 * number + 60, 60]);
         site.put(&format!("boxes/{number:02}.png"), &png(image));
     }
-    let detector = site.infer(3, "yolo.onnx", "boxes", &["--out", "-"]);
+    let detector = site.infer(3, "detector/yolo.onnx", "boxes", &["--out", "-"]);
 
     site.put("scans/0.png", &pet(0));
     site.put("scans/1.png", &pet(1));

@@ -93,7 +93,7 @@ fn a_stopped_node_has_not_failed_and_figures_without_a_quorum_are_stale() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     write_job(dir, 10);
-    let mut cluster = start_cluster(dir, 3);
+    let mut cluster = start_cluster(dir, 4);
     let Some(mut page) = Browser::open(&dashboard_url(&cluster, "n2"), 1280) else {
         return skipped("chromium is not installed");
     };
@@ -105,7 +105,7 @@ fn a_stopped_node_has_not_failed_and_figures_without_a_quorum_are_stale() {
     cluster.ok("n2", &["infer", "net.onnx", "./photos", "1"]);
     page.evaluate("location.hash += '&job=0'");
     page.wait_for("stale.hidden && /in progress.*images.s/s.test(job.innerText)");
-    cluster.kill("n3");
+    cluster.kill_all(&["n3", "n4"]);
     page.wait_for(&format!("{} && {}", says("No fresh figures"), says("last seen in progress")));
     assert_eq!(page.evaluate("/left|images.s/.test(job.firstElementChild.innerText)"), false);
     page.check_accessibility("stale job");

@@ -89,9 +89,9 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     let inner = dlc(home, &infer("photos", "photos/table/inner/", &[])).output().unwrap();
     assert!(text(&inner.stderr).contains("inside the table"), "{inner:?}");
     let manifest = fs::read_to_string(table.join("_manifest.json")).unwrap();
-    let later = manifest.replace(r#""version": 5"#, r#""version": 6"#);
+    let later = manifest.replace(r#""version": 6"#, r#""version": 7"#);
     fs::write(table.join("_manifest.json"), later).unwrap();
-    assert!(run(&[], 1).contains("its manifest has version 6"));
+    assert!(run(&[], 1).contains("its manifest has version 7"));
     fs::write(table.join("_manifest.json"), manifest).unwrap();
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));

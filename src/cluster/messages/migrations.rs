@@ -136,9 +136,7 @@ impl From<JobCommandV5> for Change {
             Writer { job, generation, event } => JobCommand::Writer { job, generation, event },
             DropHeldRows { job, node, inputs } => JobCommand::DropHeldRows { job, node, inputs },
             AddSplits(splits) => JobCommand::AddSplits(splits),
-            FreeRows { job, moved_to } => {
-                JobCommand::FreeRows { job, moved_to, sample: Vec::new() }
-            }
+            FreeRows { job, moved_to } => JobCommand::FreeRows { job, moved_to, sample: None },
             Release(job) => return Change::Migrated(MigratedChange::Release(job)),
         })
     }

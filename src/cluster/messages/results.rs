@@ -14,6 +14,7 @@ use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::migrations::JobSpecV1;
 use dlc_types::part_format::PartKind;
 use dlc_types::parts::{PartsSummary, VanishedWarning};
+use dlc_types::row::Row;
 use dlc_types::source::omissions::Tally;
 use dlc_types::source::selection::Selection;
 use dlc_types::{FileName, JobId, UploadedFile};
@@ -108,6 +109,15 @@ pub struct SharedLocation {
     pub root: String,
     /// The files and columns that are read below the root.
     pub selection: Arc<Selection>,
+}
+
+/// The last rows of a job whose other rows are freed, which its page goes on showing.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RowSample {
+    /// The rows, in their order.
+    pub rows: Vec<Row>,
+    /// Where their input files were.
+    pub location: FileLocation,
 }
 
 /// Describes the rows of an ended job. It outlives the job's model, dataset and history entry.

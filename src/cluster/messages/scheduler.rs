@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::migrations::InputRefV1;
+use crate::results::RowSample;
 use dlc_types::calls::{CallReport, Usage};
 use dlc_types::encoding::stored::{converted, since};
 use dlc_types::failure::LoadFailure;
@@ -24,7 +25,6 @@ use dlc_types::model::ModelKey;
 use dlc_types::model::precision::ArithmeticChoice;
 use dlc_types::outcome::{Outcome, RowBytes};
 use dlc_types::parts::{InspectionRequest, WriterStatus};
-use dlc_types::row::Row;
 use dlc_types::source::listing::{Access, ListedPage};
 use dlc_types::source::omissions::Tally;
 use dlc_types::{
@@ -191,9 +191,9 @@ pub enum JobCommand {
         job: JobId,
         /// Where the rows went, as text for whoever asks for them: usually the path of a file.
         moved_to: String,
-        /// The last rows, which the job's page goes on showing.
+        /// What remains of the rows.
         #[serde(deserialize_with = "since::<6, _, _>")]
-        sample: Vec<Row>,
+        sample: Option<Box<RowSample>>,
     },
 }
 

@@ -649,7 +649,7 @@ mod tests {
         let mut state = populated_state();
         let job = submit(&mut state);
         let file = FileName::for_job_results(job);
-        let free = JobCommand::FreeRows { job, moved_to: "/rows.csv".into(), sample: Vec::new() };
+        let free = JobCommand::FreeRows { job, moved_to: "/rows.csv".into(), sample: None };
         assert_eq!(state.apply_job(free.clone()), Err(Refusal::JobRunning(job)));
         assert_eq!(state.explain_missing(&file), Refusal::NotFound(file.clone()));
         end(&mut state, job);

@@ -34,12 +34,12 @@ use dlc_messages::client::{JobStatus, Refusal};
 use dlc_messages::migrations::ModelV1;
 use dlc_messages::model::Model;
 use dlc_messages::results::LoggedPart;
+use dlc_messages::results::RowSample;
 use dlc_messages::scheduler::splits::LoggedSplit;
 use dlc_messages::scheduler::writer::WriterEvent;
 use dlc_messages::scheduler::{FinishedTask, JobControl};
 use dlc_types::encoding::stored::converted;
 use dlc_types::job::{IdempotencyKey, JobSpec};
-use dlc_types::row::Row;
 use dlc_types::source::address::is_below;
 use dlc_types::{BlobId, InputSet, JobId, ModelName, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
@@ -346,7 +346,12 @@ impl Jobs {
     }
 
     /// Records where the freed rows of `job` went, unless the job has left the history.
-    pub fn record_freed_rows(&mut self, job: JobId, moved_to: String, sample: Vec<Row>) {
+    pub fn record_freed_rows(
+        &mut self,
+        job: JobId,
+        moved_to: String,
+        sample: Option<Box<RowSample>>,
+    ) {
         if let Some(job) = self.jobs.get_mut(&job) {
             job.rows_moved_to = Some(moved_to);
             job.freed_sample = sample;

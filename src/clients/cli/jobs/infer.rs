@@ -23,6 +23,7 @@ use dlc_client::{Client, ClientError, ErrorKind, jobs, registry};
 use dlc_endpoint::Prompt;
 use dlc_messages::client::{JobSummary, PublishedModel, Refusal};
 use dlc_messages::model::ModelFiles;
+use dlc_messages::results::RowSample;
 use dlc_messages::scheduler::JobCommand;
 use dlc_model::postprocess;
 use dlc_model::postprocess::ROWS;
@@ -31,7 +32,6 @@ use dlc_os::{parent, progress};
 use dlc_rows::{Schema, TableFormat};
 use dlc_types::job::{ExtraColumn, OutputSpec};
 use dlc_types::model::{ModelOrigin, OutputKind};
-use dlc_types::row::Row;
 use dlc_types::source::kept::KeptColumn;
 use dlc_types::source::scheme::{SchemeError, check_scheme};
 use dlc_types::source::selection::{Selection, split_root};
@@ -518,7 +518,7 @@ fn free_rows(
     client: &mut Client,
     job: JobId,
     file: &Path,
-    sample: Vec<Row>,
+    sample: Option<Box<RowSample>>,
     arguments: &InferArguments,
 ) {
     let moved_to = if arguments.temporary_out {

@@ -10,6 +10,7 @@ use dlc_client::jobs::JobResults;
 use dlc_client::jobs::{LastRows, RowLimit};
 use dlc_client::{ClientError, ErrorKind};
 use dlc_datasets::SavedTable;
+use dlc_messages::results::RowSample;
 use dlc_model::postprocess::class_names::ClassNames;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::signals::Interruptible;
@@ -189,7 +190,8 @@ impl TableOutput {
             writer.describe_coverage(summary.skipped, summary.is_complete);
         });
         bar.finish_and_clear();
-        Ok(WrittenTable { sample: sample.into_rows(), ..written? })
+        let sample = RowSample { rows: sample.into_rows(), location: summary.location };
+        Ok(WrittenTable { sample: Some(sample.into()), ..written? })
     }
 
     /// Begins a table with the rows of `model`.
@@ -247,7 +249,7 @@ impl<'a> OpenTable<'a> {
             rows,
             bytes,
             footer_bytes,
-            sample: Vec::new(),
+            sample: None,
         })
     }
 }
@@ -329,7 +331,7 @@ pub(crate) struct WrittenTable {
     /// The size of the Parquet footer, which `bytes` includes. 0 for other formats.
     pub(crate) footer_bytes: u64,
     /// The last rows, if the table is that of a job.
-    pub(crate) sample: Vec<Row>,
+    pub(crate) sample: Option<Box<RowSample>>,
 }
 
 impl WrittenTable {

@@ -67,12 +67,18 @@ impl Source {
     }
 
     pub(super) fn location(&self) -> Option<&FileLocation> {
-        self.job.location.as_ref()
+        match &self.snapshot {
+            Some(snapshot) => snapshot.location.as_ref(),
+            None => self.job.freed_sample.as_ref().map(|sample| &sample.location),
+        }
     }
 
     /// Returns the rows that are in no part, oldest first. They are newer than those of the parts.
     pub(super) fn loose_rows(&self) -> &[Row] {
-        self.snapshot.as_ref().map_or(&self.job.freed_sample, |snapshot| &snapshot.unwritten)
+        match &self.snapshot {
+            Some(snapshot) => &snapshot.unwritten,
+            None => self.job.freed_sample.as_ref().map_or(&[], |sample| &sample.rows),
+        }
     }
 
     /// Returns the parts, newest first.
@@ -92,7 +98,7 @@ impl Source {
     /// Returns the number of rows without reading them. It is approximate while the job runs.
     pub(super) fn row_count(&self) -> u64 {
         match &self.snapshot {
-            None => self.job.freed_sample.len() as u64,
+            None => self.loose_rows().len() as u64,
             Some(Snapshot { summary: Some(summary), .. }) => summary.rows,
             Some(_) => self.job.stats.count + self.job.info.unchanged(),
         }

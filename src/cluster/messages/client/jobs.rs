@@ -6,13 +6,12 @@ use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::metrics::stages::JobStages;
 use dlc_types::model::precision::{ArithmeticChoices, Precision};
 use dlc_types::parts::{PartsSpec, RunSummary};
-use dlc_types::row::Row;
 use dlc_types::source::omissions::{Omissions, Tally};
 use dlc_types::{Digest, FileName, JobId, ModelName, NodeId, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::task_times::TaskTimes;
-use crate::results::FileLocation;
+use crate::results::{FileLocation, RowSample};
 use crate::scheduler::writer::PartsProgress;
 
 /// The lifecycle state of a job.
@@ -182,7 +181,7 @@ pub struct JobSummary {
     pub label_file: Option<FileName>,
     /// The last of the freed rows. Only the reply to [`Progress`](super::ReadRequest::Progress) has
     /// them.
-    pub freed_sample: Vec<Row>,
+    pub freed_sample: Option<Box<RowSample>>,
     /// Where the job's rows went, if the cluster has
     /// [freed](crate::scheduler::JobCommand::FreeRows) them.
     pub rows_moved_to: Option<String>,

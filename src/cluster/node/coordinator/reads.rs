@@ -267,7 +267,7 @@ impl Coordinator {
             omissions: Omissions::default(),
             location: None,
             label_file: None,
-            freed_sample: Vec::new(),
+            freed_sample: None,
             rows_moved_to: job.rows_moved_to.clone(),
         }
     }

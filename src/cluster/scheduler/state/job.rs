@@ -9,6 +9,7 @@ use std::time::Duration;
 use dlc_messages::client::{JobStats, JobStatus};
 use dlc_messages::model::Model;
 use dlc_messages::results::LoggedPart;
+use dlc_messages::results::RowSample;
 use dlc_messages::scheduler::Canary;
 use dlc_types::encoding::stored::since;
 use dlc_types::job::JobSpec;
@@ -16,7 +17,6 @@ use dlc_types::metrics::accuracy::Accuracy;
 use dlc_types::model::FileRef;
 use dlc_types::outcome::Outcome;
 use dlc_types::part_format::{PartFormat, TableFormat};
-use dlc_types::row::Row;
 use dlc_types::source::omissions::{Omissions, Skipped, Tally};
 use dlc_types::source::selection::Format;
 use dlc_types::{BlobId, InputSet, JobId, NodeId, WallTime};
@@ -85,7 +85,7 @@ pub struct Job {
     pub rows_moved_to: Option<String>,
     /// The last of the freed rows.
     #[serde(deserialize_with = "since::<6, _, _>")]
-    pub freed_sample: Vec<Row>,
+    pub freed_sample: Option<Box<RowSample>>,
     /// What the job's tasks have measured.
     pub statistics: Statistics,
 }
@@ -335,7 +335,7 @@ impl Job {
             submitted_uptime: uptime,
             last_row_uptime: uptime,
             rows_moved_to: None,
-            freed_sample: Vec::new(),
+            freed_sample: None,
             statistics: Statistics::new(uptime),
         }
     }

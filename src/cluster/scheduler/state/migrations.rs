@@ -174,7 +174,7 @@ impl From<JobV4> for Cow<'_, Job> {
             status: old.status(),
             rows: old.rows.into_iter().map(|(input, outcome)| (input, outcome.into())).collect(),
             rows_moved_to: None,
-            freed_sample: Vec::new(),
+            freed_sample: None,
             statistics: Statistics {
                 warnings: old.warnings,
                 allocated: old.allocated,

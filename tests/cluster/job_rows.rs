@@ -246,7 +246,7 @@ fn check_enlarged_view(page: &mut Browser) {
     page.wait_for(&shows("05.png"));
     page.press("Escape", ESCAPE);
     page.wait_for(&format!("!{ENLARGED} && !history.state"));
-    assert_eq!(page.evaluate("document.activeElement.ariaLabel"), "Enlarge 05.png");
+    assert_eq!(page.evaluate("document.activeElement.title"), "Enlarge 05.png");
 
     page.click(".picture");
     page.wait_for(&format!("{} && history.state?.isEnlarged", shows("05.png")));

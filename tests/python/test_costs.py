@@ -100,4 +100,5 @@ def test_a_list_of_objects_is_checked_by_listing_or_else_with_head(bucket):
     # Both kinds of request must give the same revision, and must notice a change.
     bucket.objects[sparse[0]] = bucket.objects[sparse[-1]] = png(2)
     assert run(bucket, write_list(sparse)) == (0, 2, 0)
-    assert [bucket.counts[kind] for kind in ["LIST", "HEAD", "GET"]] == [2, 22, 2]
+    # A changed object is read for its digest, and again for its row.
+    assert [bucket.counts[kind] for kind in ["LIST", "HEAD", "GET"]] == [2, 22, 4]

@@ -73,7 +73,8 @@ def test_each_image_is_paid_once_and_a_table_is_continued_only_with_the_same_req
     with ChatServer() as other:
         finish(start(other, "--prune"))
         finish(start(other, "--max-tokens", "50"))
-        assert len(other.calls) == 40
+        # The images were written again with the same bytes.
+        assert not other.calls
     check_rows(40)
     table = pq.read_table("rows")
     counts = ["input_tokens", "output_tokens", "sent_width", "sent_height"]

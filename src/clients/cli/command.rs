@@ -59,7 +59,7 @@ pub enum Command {
     /// Search a table of embeddings by a text or by an image
     #[command(after_help = "Example: search embeddings/ \"a red bus\" --report hits.html")]
     Search(SearchArguments),
-    /// Group the images of a table of embeddings that show the same picture
+    /// Find copies and outliers in a table of embeddings
     #[command(
         after_help = "Example: duplicates embeddings/ -o duplicates.csv --report duplicates.html"
     )]

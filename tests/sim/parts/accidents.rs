@@ -110,10 +110,11 @@ fn a_refusal_names_the_option_that_would_change_the_table() {
 }
 
 #[test]
-fn a_table_of_an_old_release_is_refused() {
+fn a_table_of_an_old_release_is_continued() {
     let storage = table_of(job(1, "ab"));
     edit_manifest(&storage, |manifest| manifest["version"] = 3.into());
-    assert_stops(Run::new(job(2, "abc")), &storage, "release 0.3 or an earlier release");
+    assert_completes(Run::new(job(2, "abc")), &storage);
+    assert_eq!(storage.rows().len(), 3);
 }
 
 #[test]
@@ -274,16 +275,6 @@ fn a_shard_keeps_the_name_under_which_the_table_knows_it() {
         Vec::from_iter(storage.rows().into_iter().map(|row| (row.file, row.outcome.is_error())));
     rows.sort();
     assert_eq!(rows, [("photos/shard/0".into(), false), ("photos/shard/1".into(), false)]);
-}
-
-#[test]
-fn a_part_of_an_old_release_is_refused_although_the_oldest_part_is_new() {
-    let storage = table_of(job(1, "abcdef"));
-    let newest = DestinationFile::Part(storage.part_names()[1]);
-    // This is the digit in `PAR1dlcpart5`.
-    storage.files.write().get_mut(&newest).unwrap()[11] = b'3';
-    let end = Run::new(job(2, "abcdefg")).finish(&storage);
-    assert!(format!("{end:?}").contains("release 0.3 or an earlier release"), "{end:?}");
 }
 
 #[test]

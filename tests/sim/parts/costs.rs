@@ -10,9 +10,8 @@ use super::storage::{Costs, MemoryStorage};
 const PARTS: usize = 320;
 const ROWS: usize = PARTS * PART_ROWS;
 const CONCURRENCY: usize = 32;
-/// These parts are so small that one request reads both the index and the footer. One more request
-/// reads the version of the newest part.
-const OPENING_READS: usize = PARTS + 1;
+/// These parts are so small that one request reads both the index and the footer.
+const OPENING_READS: usize = PARTS;
 /// The number of requests that a run may need besides those for its parts.
 const OVERHEAD: usize = 200;
 
@@ -66,7 +65,7 @@ fn a_part_with_a_large_index_is_opened_with_two_requests() {
     }
     run(&storage, 1, files.clone());
     // The size of the indexes is not known in the first batch, whose parts need a third request.
-    assert_eq!(run(&storage, 2, files).part_reads, 1 + 2 + 2 * LARGE_PARTS);
+    assert_eq!(run(&storage, 2, files).part_reads, 2 + 2 * LARGE_PARTS);
 }
 
 #[test]

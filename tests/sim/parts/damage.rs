@@ -134,13 +134,16 @@ fn a_missing_part_is_named_although_the_run_is_killed() {
 }
 
 #[test]
-fn a_table_of_release_0_3_is_refused_unchanged() {
+fn a_part_with_the_mark_of_another_release_is_refused_unchanged() {
     let (storage, _) = table();
     let oldest = DestinationFile::Part(storage.part_names()[0]);
     storage.files.write().get_mut(&oldest).expect("a part")[4..12].copy_from_slice(b"dlcpart3");
     let before = storage.files.read().clone();
     let end = start(2, "abcdefg").finish(&storage);
-    assert!(matches!(&end, WriterActivity::Refused(reason) if reason.contains("0.4")), "{end:?}");
+    assert!(
+        matches!(&end, WriterActivity::Refused(reason) if reason.contains("damaged")),
+        "{end:?}"
+    );
     assert!(*storage.files.read() == before, "the table has changed");
 }
 

@@ -398,7 +398,7 @@ fn a_directory_in_an_older_format_is_refused_with_advice_and_left_unchanged() {
         || ["format", "identity.json", "log"].map(|name| fs::read(dir.path().join(name)).ok());
     let before = contents();
     let error = open(dir.path(), "n1").expect_err("too old").to_string();
-    for part in [&dir.path().display().to_string(), "format 7", "delete the directory"] {
+    for part in [&dir.path().display().to_string(), "format 7", "the commit ca3ed5b6"] {
         assert!(error.contains(part), "{error}");
     }
     assert_eq!(contents(), before);

@@ -122,7 +122,7 @@ fn rows_without_a_direction_are_counted_and_are_nobodys_neighbor() {
     rows[6].outcome = Outcome::Error("not an image".into());
     let html = render(rows.clone());
     assert!(html.contains("compares 2 embeddings") && html.contains("omits 5 rows"), "{html}");
-    assert!(html.contains("6: not an image") && html.matches("not comparable").count() == 5);
+    assert!(html.contains(">not an image<") && html.matches("not comparable").count() == 5);
     let images = groups(&html, "Nearest neighbors");
     assert_eq!(
         Vec::from_iter(images.iter().map(|image| &image.others[..])),

@@ -79,7 +79,7 @@ def test_each_format_gives_the_figures_of_scikit_learn():
     assert [summary["accuracy"] for summary in summaries] == [expected["accuracy"]] * 4
 
     # A repeated run computes one row, and reports the accuracy of all.
-    Path("val/0.png").touch()
+    Path("val/0.png").write_bytes(Path("val/0.png").read_bytes() + b"\0")
     summary = infer("colors.onnx", "val", "--top=2", "--out", "parts/")
     assert (summary["computed"], summary["accuracy"]) == (1, expected["accuracy"])
 

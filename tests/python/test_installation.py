@@ -36,5 +36,6 @@ def test_the_program_and_the_package_list_the_same_tasks():
 
 def test_the_package_has_every_option_of_infer():
     flags = re.findall(r"^ {2}(?:-\w,| {3}) --([\w-]+)", command("help", "infer"), re.MULTILINE)
-    names = {flag.replace("-", "_") for flag in flags}
+    # In Python, `model` is the first argument.
+    names = {"table_model" if flag == "model" else flag.replace("-", "_") for flag in flags}
     assert names - {"help", "out", "report", "detach"} == set(Options.__annotations__)

@@ -141,5 +141,5 @@ def test_many_parts_are_opened_at_once_and_removed_with_few_listings(bucket):
     assert run(out=IN_BUCKET)[0] == 0
     assert len(bucket.parts()) == 1
     assert bucket.counts["peak"] >= 32
-    assert bucket.counts["reads of parts"] == 1 + (1 + copies)
+    assert bucket.counts["reads of parts"] == 1 + copies
     assert bucket.counts["LIST"] <= 12

@@ -306,7 +306,8 @@ mod tests {
     #[test]
     fn a_page_keeps_its_content_and_its_digest() {
         let page = vec![ListedFile::new("a".into(), Err("b".into()))];
-        let stored = b"inp\x05\x01\x01a\x00\x01\x01b\x00\x00\x00";
+        let stored = b"inp\x05\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\0\
+            \x01\0\0\0\x01\0\0\0\0\0\0\0b\0\0\0";
         assert_eq!(Vec::<ListedFile>::from_stored(stored).unwrap(), page);
         assert!(is_digest_of_page(&page, Digest::of(stored)));
         assert!(is_digest_of_page(&page, Digest::of(&page.to_stored())));

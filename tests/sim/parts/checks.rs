@@ -32,6 +32,8 @@ pub struct History {
     recent_writers: BTreeSet<u8>,
     /// The [lasting rows](MemoryStorage::lasting_rows) before the latest change.
     rows: Vec<Row>,
+    /// The numbers of the nights that may not prune, because not their client's node has listed.
+    listed_elsewhere: BTreeSet<u8>,
     /// Whether some run has pruned results.
     pub has_pruned: bool,
     /// How the counts of the latest repeated run were checked. The simulator takes this value.
@@ -93,13 +95,20 @@ impl History {
             ));
         }
         check_inputs(night, &rows)?;
-        check_surplus(night, &rows)?;
+        let is_lease = |file: &DestinationFile| matches!(file, DestinationFile::TableLease(_));
+        let (_, lease) = files.iter().rfind(|(file, _)| is_lease(file)).unzip();
+        let lease = String::from_utf8_lossy(lease.map_or(&[], |lease| lease));
+        if writer == night && lease.contains("has listed the dataset") {
+            self.listed_elsewhere.insert(night.number);
+        }
+        let is_pruning = may_prune(night) && !self.listed_elsewhere.contains(&night.number);
+        check_surplus(night, is_pruning, &rows)?;
         // Many nights are refused, because the previous night still runs. They change nothing.
         let is_only_writer = self.recent_writers.iter().all(|number| *number == night.number);
         match self.completed.last() {
             Some((last, _)) if *last == night => return Ok(()),
             Some((last, before)) if night.number == last.number + 1 || is_only_writer => {
-                self.coverage = Some(check_counts(night, before, &rows, &manifest)?);
+                self.coverage = Some(check_counts(night, is_pruning, before, &rows, &manifest)?);
             }
             _ if night.number == 0 || is_only_writer => {}
             // An unfinished night may have changed the table.
@@ -162,14 +171,14 @@ fn check_inputs(night: Night, rows: &[Row]) -> Result<(), String> {
     Ok(())
 }
 
-fn check_surplus(night: Night, rows: &[Row]) -> Result<(), String> {
+fn check_surplus(night: Night, is_pruning: bool, rows: &[Row]) -> Result<(), String> {
     let nights = Vec::from_iter(
         (0..=night.number).rev().map(|number| occurrences(Night { number, ..night })),
     );
     // A member that cannot be read stops the pruning, unless its shard is unchanged.
     let has_unreadable_member =
         night.shape() == Shape::Shards && !night.inputs().iter().all(Input::is_readable);
-    let must_prune = may_prune(night) && !has_unreadable_member;
+    let must_prune = is_pruning && !has_unreadable_member;
     let unread_paths = night.unread_paths();
     let most = |name: &String, nights: &[BTreeMap<String, (Input, usize)>]| {
         let most = nights.iter().filter_map(|inputs| Some(inputs.get(name)?.1)).max();
@@ -207,6 +216,7 @@ fn is_current(night: Night, input: &Input, row: &Row) -> bool {
 /// left.
 fn check_counts(
     night: Night,
+    mut is_pruning: bool,
     before: &[Row],
     rows: &[Row],
     manifest: &Value,
@@ -214,7 +224,6 @@ fn check_counts(
     let mut computed = rows.iter().filter(|row| night.unread_paths().contains(&row.file)).count();
     let mut unchanged = 0;
     let mut stale = 0;
-    let mut is_pruning = may_prune(night);
     let mut results = Vec::from_iter(before.iter().filter(is_result));
     for input in night.inputs() {
         if night.is_in_changed_shard(&input.name, before) {

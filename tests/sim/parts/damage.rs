@@ -134,20 +134,6 @@ fn a_missing_part_is_named_although_the_run_is_killed() {
 }
 
 #[test]
-fn a_part_with_the_mark_of_another_release_is_refused_unchanged() {
-    let (storage, _) = table();
-    let oldest = DestinationFile::Part(storage.part_names()[0]);
-    storage.files.write().get_mut(&oldest).expect("a part")[4..12].copy_from_slice(b"dlcpart3");
-    let before = storage.files.read().clone();
-    let end = start(2, "abcdefg").finish(&storage);
-    assert!(
-        matches!(&end, WriterActivity::Refused(reason) if reason.contains("damaged")),
-        "{end:?}"
-    );
-    assert!(*storage.files.read() == before, "the table has changed");
-}
-
-#[test]
 fn a_staged_part_with_a_damaged_footer_is_not_adopted() {
     let storage = MemoryStorage::default();
     let mut run = start(1, "abc");

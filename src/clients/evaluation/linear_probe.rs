@@ -19,6 +19,8 @@ use crate::metrics::{Evaluation, Evaluator, Mistake, Prediction};
 
 /// Number of cross-validation folds. Each image is held out exactly once.
 const FOLDS: usize = 5;
+/// The number of held-out images whose embeddings are copied at once.
+const BLOCK_ROWS: usize = 256;
 /// An image is reported as mislabeled if another class gets a higher probability than this. On the
 /// flowers dataset, that flags 37 of 40 mislabeled images and 5 of the 760 others.
 const MISLABELED_THRESHOLD: f32 = 0.7;
@@ -149,8 +151,9 @@ fn evaluate(examples: &Examples, folds: Vec<Fold>) -> Result<Evaluation, Evaluat
     let mut evaluator = Evaluator::new(examples.images.len());
     for Fold { held_out, training } in folds {
         let head = fit_to(examples, &training);
-        let results = head.probabilities(&embeddings(examples, &held_out));
-        for (image, probabilities) in held_out.into_iter().zip(results) {
+        let blocks = held_out.chunks(BLOCK_ROWS);
+        let results = blocks.flat_map(|block| head.probabilities(&embeddings(examples, block)));
+        for (&image, probabilities) in held_out.iter().zip(results) {
             let Example { file, truth, .. } = &examples.images[image];
             let best = best(&probabilities);
             let label = &examples.classes[best];
@@ -166,7 +169,8 @@ fn evaluate(examples: &Examples, folds: Vec<Fold>) -> Result<Evaluation, Evaluat
 
 fn fit_to(examples: &Examples, images: &[usize]) -> LinearHead {
     let labels = Vec::from_iter(images.iter().map(|image| examples.class_of(*image)));
-    LinearHead::train(embeddings(examples, images), &labels, examples.classes.len())
+    let embeddings = images.iter().map(|image| &examples.images[*image].embedding[..]);
+    LinearHead::train(&Vec::from_iter(embeddings), &labels, examples.classes.len())
 }
 
 fn embeddings(examples: &Examples, images: &[usize]) -> Array2<f32> {

@@ -5,16 +5,15 @@
 
 mod lbfgs;
 mod loss;
+mod samples;
 
 use ndarray::linalg::general_mat_mul;
 use ndarray::{Array1, Array2, ArrayView1, ArrayView2, Axis, aview1, s};
 use serde::{Deserialize, Serialize};
 
 use self::loss::Loss;
+use self::samples::Samples;
 use crate::vector::{normalize, softmax};
-
-/// Lower bound on a feature's standard deviation, so that near-constant features are not amplified.
-const STD_MIN: f32 = 1e-3;
 
 /// The reason why a list of rows is not a matrix. Rows are counted from 0.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -122,35 +121,24 @@ pub struct LinearHead {
 impl LinearHead {
     /// Trains a linear probe.
     ///
-    /// `embeddings` has one row per sample, and `labels` holds each sample's class index. The loss
-    /// is class-balanced.
+    /// `labels` holds the class index of each of the `embeddings`. The loss is class-balanced. The
+    /// embeddings are not copied, because they may fill most of the memory.
     ///
     /// # Panics
     ///
-    /// Panics if there is not one label per sample, or if a class index is not below `classes`.
-    pub fn train(mut embeddings: Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
-        assert_eq!(embeddings.nrows(), labels.len());
-        // In place, because the embeddings may fill most of the memory.
-        let mean = mean_row(&embeddings);
-        embeddings -= &mean;
-        let squares = embeddings.fold_axis(Axis(0), 0.0, |sum, value| sum + value * value);
-        let std = squares.mapv(|sum| (sum / labels.len() as f32).sqrt().max(STD_MIN));
-        embeddings /= &std;
-        let head = LinearHead::fit(&embeddings, labels, classes);
-        // Fold the standardization into the head, so that it accepts unmodified embeddings.
-        let weights = head.weights / &std;
-        let biases = Array1::from(head.biases) - weights.dot(&mean);
-        LinearHead { weights, biases: biases.to_vec() }
-    }
-
-    /// Fits a head to samples whose columns have mean 0 and variance 1.
-    fn fit(samples: &Array2<f32>, labels: &[usize], classes: usize) -> LinearHead {
-        let loss = Loss::new(samples.view(), labels, classes);
-        let length = samples.ncols();
+    /// Panics if there is not one label per sample, if the embeddings differ in length, or if a class
+    /// index is not below `classes`.
+    pub fn train(embeddings: &[&[f32]], labels: &[usize], classes: usize) -> LinearHead {
+        assert_eq!(embeddings.len(), labels.len());
+        let samples = Samples::new(embeddings);
+        let length = samples.mean.len();
+        let loss = Loss::new(&samples, labels, classes);
         let start = Array2::zeros((classes, length + 1));
         let best = lbfgs::minimize(start, |parameters| loss.evaluate(parameters));
-        let weights = best.slice(s![.., ..length]).to_owned();
-        LinearHead { weights, biases: best.column(length).to_vec() }
+        // Fold the standardization into the head, so that it accepts unmodified embeddings.
+        let weights = &best.slice(s![.., ..length]) * &samples.scale;
+        let biases = &best.column(length) - weights.dot(&samples.mean);
+        LinearHead { weights, biases: biases.to_vec() }
     }
 
     /// Scales each embedding to length 1, and returns its logits, of which there is one per class.
@@ -221,10 +209,6 @@ fn predict(
     logits
 }
 
-fn mean_row(matrix: &Array2<f32>) -> Array1<f32> {
-    matrix.sum_axis(Axis(0)) / matrix.nrows() as f32
-}
-
 #[cfg(test)]
 mod tests {
     use dlc_types::Rng;
@@ -261,7 +245,8 @@ mod tests {
             embeddings
         });
         let embeddings = Array2::from_shape_vec((300, 5), values.collect()).unwrap();
-        let head = LinearHead::train(embeddings.clone(), &labels, 3);
+        let rows = Vec::from_iter(embeddings.as_slice().unwrap().chunks(5));
+        let head = LinearHead::train(&rows, &labels, 3);
         for (probabilities, label) in head.probabilities(&embeddings).iter().zip(&labels) {
             let best = probabilities.iter().copied().fold(0.0, f32::max);
             assert_eq!(probabilities[*label], best, "{probabilities:?}");

@@ -41,7 +41,7 @@ pub(crate) fn wait(
     finish(text, json, caller)
 }
 
-const DISK_WAIT: &str = "the job waits, because the disk of TMPDIR is full: free some space";
+const DISK_WAIT: &str = "the disk of TMPDIR is full, so the job may have to wait: free some space";
 
 /// Returns the output of a command that has waited for a job. `--json` prints its object even if
 /// `text` is an error, because a script needs the counts most when something is missing.
@@ -83,12 +83,18 @@ pub(crate) fn follow_with(
     let mut last_notice = None;
     let mut bar = None;
     let mut has_named_column = false;
+    let mut has_named_disk = false;
     let mut named_jobs = BTreeSet::new();
     let mut precision_notices = PrecisionNotices::new(suggestion);
     let ended = jobs::watch(client, job, |latest| {
+        let lacks_room = node == NodeKind::Temporary && is_disk_full();
+        if lacks_room && !has_named_disk {
+            progress::notice(DISK_WAIT);
+            has_named_disk = true;
+        }
         if let Some(summary @ JobSummary { info, stats, .. }) = latest {
-            // Waiting is pointless on a temporary node: no operator will free space or add a node.
-            if node == NodeKind::Temporary && info.problem.is_some() && is_disk_full() {
+            // Nobody may be there to free space, so only paid answers are worth waiting for it.
+            if lacks_room && info.problem.is_some() && !info.output.calls_endpoint() {
                 return Err(CommandError::from(RowsNotStored));
             }
             let bar = bar.get_or_insert_with(|| {
@@ -117,11 +123,6 @@ pub(crate) fn follow_with(
                 bar.suspend(|| notice(text));
             }
             last_notice = text;
-        } else if node == NodeKind::Temporary && is_disk_full() {
-            // Its log cannot grow, so the rows that it holds can only wait for room.
-            if last_notice.replace(DISK_WAIT.into()).as_deref() != Some(DISK_WAIT) {
-                notice(DISK_WAIT);
-            }
         } else if let Some(bar) = &bar {
             bar.set_message("no coordinator");
         }

@@ -1,11 +1,12 @@
 //! The loss of a linear probe: class-balanced cross-entropy with an L2 penalty on the weights.
 
 use ndarray::linalg::general_mat_mul;
-use ndarray::{Array2, ArrayView2, Axis, s};
+use ndarray::{Array2, Axis, s};
 use rayon::prelude::*;
 
 use super::lbfgs::Evaluated;
 use super::predict;
+use super::samples::Samples;
 
 /// Weight of the summed loss relative to the L2 penalty (`C` in scikit-learn). A larger weight
 /// rarely changes the top label, but raises its probability. With this weight, 99.7 % of the
@@ -19,18 +20,14 @@ const SHARES_MAX: usize = 32;
 
 /// The loss on some samples.
 pub(super) struct Loss<'a> {
-    samples: ArrayView2<'a, f32>,
+    samples: &'a Samples<'a>,
     labels: &'a [usize],
     /// The weight of a sample of each class. All classes have the same total weight.
     class_weights: Vec<f32>,
 }
 
 impl<'a> Loss<'a> {
-    pub(super) fn new(
-        samples: ArrayView2<'a, f32>,
-        labels: &'a [usize],
-        classes: usize,
-    ) -> Loss<'a> {
+    pub(super) fn new(samples: &'a Samples<'a>, labels: &'a [usize], classes: usize) -> Loss<'a> {
         let mut counts = vec![0_usize; classes];
         for label in labels {
             counts[*label] += 1;
@@ -42,7 +39,8 @@ impl<'a> Loss<'a> {
     /// Returns the loss and its gradient. `parameters` has the weights of each class in a row, and
     /// its bias in the last column.
     pub(super) fn evaluate(&self, parameters: &Array2<f32>) -> Evaluated {
-        let (rows, length) = self.samples.dim();
+        let rows = self.labels.len();
+        let length = self.samples.mean.len();
         let share_rows = rows.div_ceil(SHARES_MAX).max(BLOCK_ROWS);
         let starts = Vec::from_iter((0..rows).step_by(share_rows));
         let decay = 1.0 / (LOSS_WEIGHT * rows as f32);
@@ -63,14 +61,15 @@ impl<'a> Loss<'a> {
 
     /// Returns the cross-entropy of the samples from `start` to `end`, and its gradient.
     fn sum(&self, parameters: &Array2<f32>, start: usize, end: usize) -> Evaluated {
-        let length = self.samples.ncols();
+        let length = self.samples.mean.len();
         let weights = parameters.slice(s![.., ..length]);
         let mut value = 0.0;
         let mut gradient = Array2::zeros(parameters.dim());
-        let samples = self.samples.slice(s![start..end, ..]);
-        let blocks = samples.axis_chunks_iter(Axis(0), BLOCK_ROWS);
-        for (block, labels) in blocks.zip(self.labels[start..end].chunks(BLOCK_ROWS)) {
-            let mut residuals = predict(block, weights, parameters.column(length));
+        for first in (start..end).step_by(BLOCK_ROWS) {
+            let rows = first..end.min(first + BLOCK_ROWS);
+            let labels = &self.labels[rows.clone()];
+            let block = self.samples.block(rows);
+            let mut residuals = predict(block.view(), weights, parameters.column(length));
             for (mut row, label) in residuals.outer_iter_mut().zip(labels) {
                 let weight = self.class_weights[*label];
                 value -= f64::from(weight * row[*label].max(f32::MIN_POSITIVE).ln());

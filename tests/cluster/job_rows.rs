@@ -277,7 +277,7 @@ fn check_pages(url: &str, width: u32, tables: &Tables) {
     page.check_accessibility(&format!("classifier, {width}"));
     check_classifier(page, &tables.classifier, "Accuracy: 76.32 % (58 of 76 labelled images)");
     check_classifier(page, &tables.repeated, "Accuracy: 78.95 % (60 of 76 labelled images)");
-    page.wait_for(&says("2 of 2 images computed, 74 unchanged · 12 error rows"));
+    page.wait_for(&says("2 images computed, 74 unchanged · 12 error rows"));
     // The overview knows only the accuracy of the two images.
     let overview = page.evaluate("document.querySelector('.ended[data-job=\"2\"]').textContent");
     assert!(!overview.as_str().unwrap().contains("accuracy"), "{overview}");

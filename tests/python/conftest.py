@@ -72,13 +72,13 @@ def command(*arguments):
     return subprocess.run(["dlc", *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def in_mount_namespace(source, target):
-    """Returns the prefix of a command that sees `source` in place of `target`."""
+def in_mount_namespace(source, target, options="--bind"):
+    """Returns the prefix of a command that sees `source` mounted on `target`."""
     unshare = ["unshare", "--user", "--map-root-user", "--mount"]
     if subprocess.run([*unshare, "true"]).returncode != 0:
         end = pytest.fail if os.environ.get("ALL_TESTS") == "1" else pytest.skip
         end("mount namespaces are not permitted")
-    return [*unshare, "sh", "-c", f'mount --bind "{source}" "{target}" && exec "$@"', "sh"]
+    return [*unshare, "sh", "-c", f'mount {options} "{source}" "{target}" && exec "$@"', "sh"]
 
 
 def start_server(stack, *arguments, prefix=()):

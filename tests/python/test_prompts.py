@@ -1,7 +1,9 @@
 """Jobs with `--endpoint`, against a stand-in. `tests/models` has real servers."""
 
 import json
+import os
 import random
+import shutil
 import signal
 import subprocess
 import threading
@@ -16,7 +18,7 @@ import pyarrow.parquet as pq
 import pydantic
 import pytest
 from chat_server import INPUT_TOKENS, OUTPUT_TOKENS, ChatServer, completion, error, write_images
-from conftest import TIMEOUT_SECONDS, start_server, wait_until
+from conftest import TIMEOUT_SECONDS, in_mount_namespace, start_server, wait_until
 from PIL import Image
 
 import dlc
@@ -30,8 +32,18 @@ def server():
         yield server
 
 
-def start(server, *options, out="rows/"):
-    words = ["dlc", "infer", "some/vlm", "scans", "--endpoint", server.url, "--prompt", "Which?"]
+def start(server, *options, out="rows/", prefix=()):
+    words = [
+        *prefix,
+        "dlc",
+        "infer",
+        "some/vlm",
+        "scans",
+        "--endpoint",
+        server.url,
+        "--prompt",
+        "Which?",
+    ]
     words += ["--out", out, *options]
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
@@ -581,3 +593,28 @@ def test_a_cluster_survives_the_loss_of_a_server_or_of_its_coordinator(nodes, vi
     check_rows(300, "tables/rows")
     paid = sum(len(server.paid) for _, server in nodes.values())
     assert paid == 300 if victim == "server" else paid < 400
+
+
+def test_the_answers_wait_for_room_in_a_full_temporary_directory(server):
+    write_images("scans", 60)
+    disk = Path("disk").absolute()
+    disk.mkdir()
+    prefix = [*in_mount_namespace("none", disk, "-t tmpfs -o size=300m"), "env", f"TMPDIR={disk}"]
+    is_full = threading.Event()
+
+    def answer_once_full(call):
+        is_full.wait(TIMEOUT_SECONDS)
+        return completion(str(call.number))
+
+    server.reply = answer_once_full
+    process = start(server, out="rows.parquet", prefix=prefix)
+    wait_until(lambda: server.calls)
+    filler = Path(f"/proc/{process.pid}/root{disk}/filler")
+    with filler.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(filler).free)
+    is_full.set()
+    assert any("the disk of TMPDIR is full" in line for line in process.stdout)
+    filler.unlink()
+    finish(process)
+    check_rows(60, "rows.parquet")
+    assert len(server.calls) == 60

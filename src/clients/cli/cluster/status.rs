@@ -146,6 +146,7 @@ impl Snapshot {
                 "submitted_ms": info.submitted, "ended_ms": info.ended,
                 "listing": info.is_listing, "problem": info.problem, "seconds": stats.seconds,
                 "accuracy": summary.accuracy(), "unchanged": info.unchanged(),
+                "computed": info.run().map_or(stats.count, |run| run.computed),
                 "limited_by": limited_by(summary), "may_be_trained": info.may_be_trained,
                 "precision": info.precision, "arithmetic": arithmetic_by_node(summary),
             })

@@ -7,7 +7,7 @@ use crate::detection::{BoxKind, DrawnBox, DrawnImage, Rectangle};
 /// in CSS pixels.
 const LARGE_TILE_FRAME: (f64, f64) = (350.0, 480.0);
 /// The same for the enlarged view, which alone shows the captions of a small tile.
-const ENLARGED_FRAME: (f64, f64) = (700.0, 700.0);
+const ENLARGED_FRAME: (f64, f64) = (850.0, 850.0);
 /// The width of a caption's character, in CSS pixels.
 const CHARACTER_WIDTH: f64 = 8.0;
 const LINE_HEIGHT: f64 = 16.0;
@@ -26,7 +26,9 @@ pub(super) fn place_captions(image: &DrawnImage, size: Size) -> Vec<Option<Recta
     // The number of image pixels per CSS pixel, when the image is scaled to fit the frame.
     let scale = (image_width / frame_width).max(image_height / frame_height);
     let height = LINE_HEIGHT * scale;
-    let is_small = |own: &Rectangle| own.width.min(own.height) < SMALL_LINES * height;
+    // In the enlarged view, the reader looks for the labels, so they may cover small boxes.
+    let side_min = if size == Size::Large { SMALL_LINES * height } else { 0.0 };
+    let is_small = |own: &Rectangle| own.width.min(own.height) < side_min;
     let mut taken =
         Vec::from_iter(image.boxes.iter().map(|drawn| drawn.rectangle).filter(is_small));
     let place = |drawn: &DrawnBox| {

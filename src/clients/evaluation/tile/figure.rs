@@ -153,6 +153,11 @@ struct Shape {
 }
 
 impl Overlay {
+    /// Returns the size of a caption that has no area of its own, in the image's pixels.
+    fn font_size(&self) -> u32 {
+        self.width.max(self.height).div_ceil(50)
+    }
+
     fn new(image: &DrawnImage, size: Size, palette: &mut Palette) -> Overlay {
         let caption_areas = place_captions(image, size);
         let mut shapes = Vec::new();

@@ -131,11 +131,14 @@ impl JobPages {
         let tiles = window.into_tiles(source, search.as_ref());
         let coverage = if is_all { Coverage::All } else { Coverage::Nearby };
 
+        let is_counted = is_complete && failure.is_none();
+        let total = if is_counted { counts.rows } else { source.row_count() };
         let rows = Vec::from_iter(tiles.iter().map(|tile| self.describe_tile(tile)));
         let mut json = json!({
             "final": source.is_final(),
             "counting": is_counting || figures.is_unfinished,
-            "total": if is_complete && failure.is_none() { counts.rows } else { source.row_count() },
+            "total": total,
+            "pending": source.row_count().saturating_sub(total),
             "searched": counts.rows,
             "sampled": figures.rows,
             "labels": describe_labels(&figures),

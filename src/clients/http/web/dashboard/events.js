@@ -18,7 +18,7 @@ function eventsOfJob(job) {
   const name = `job ${job.job} (${job.type})`;
   const events = [{ time: new Date(job.submitted_ms), text: `${name} was submitted` }];
   if (job.ended_ms != null) {
-    const text = `${name} ${JOB_ENDS[job.status]}, after ${formatCount(job.count, "image")}`;
+    const text = `${name} ${JOB_ENDS[job.status]}, after ${formatCount(job.computed, "image")}`;
     events.push({ time: new Date(job.ended_ms), text, isWarning: job.status === "FAILED" });
   }
   return events;

@@ -86,7 +86,7 @@ function detailedRow(job) {
 }
 
 function endedRow(job) {
-  const images = formatCount(job.count, "image");
+  const images = formatCount(job.computed, "image");
   const summary = `${job.status.toLowerCase()}, ${images} in ${formatDuration(job.seconds)}`;
   return jobRow(
     job,

@@ -25,7 +25,7 @@ export function barChart(entries, max = Math.max(...entries.map((entry) => entry
 }
 
 function stageChart({ stages, limited_by }) {
-  if (!limited_by) return [note("No task has finished yet.")];
+  if (!limited_by) return [note("No task has finished.")];
   const entry = (name) => ({ name, value: stages[name], text: formatDuration(stages[name]) });
   const limit = `Limited by ${limited_by}. Decoding and inference run at the same time.`;
   return [barChart(STAGES.map(entry)), note(limit)];
@@ -42,7 +42,7 @@ function modelChart({ models, limited_by }) {
 }
 
 function nodeTable({ nodes }) {
-  if (!nodes.length) return note("No task has finished yet.");
+  if (!nodes.length) return note("No task has finished.");
   const cells = (node) => {
     const counts = [node.images, node.rate ?? 0].map(formatNumber);
     const busy = formatPercent(node.gpu_busy ?? node.busy ?? 0);
@@ -80,7 +80,7 @@ function omissionList({ errors, stale, skipped }) {
     ...items("stale", stale),
     ...items("skipped", [...files, ...skipped.others]),
   ];
-  return all.length ? element("ul", {}, ...all) : note("None so far.");
+  return all.length ? element("ul", {}, ...all) : note("None.");
 }
 
 function tableWarnings({ missing_parts, prune_refusal }) {

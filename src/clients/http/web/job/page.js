@@ -41,7 +41,11 @@ function describeTime(job) {
 function describeProgress(job, isFresh) {
   const noun = expectedTotal(job) === 1 ? "image" : "images";
   const parts = [`${formatNumber(job.count)} of ${formatTotal(job)} ${noun}`];
-  if (job.unchanged) parts[0] += ` computed, ${formatNumber(job.unchanged)} unchanged`;
+  if (job.unchanged) {
+    // The total of a repeated run includes the rows that get only new labels or file times.
+    if (hasEnded(job)) parts[0] = formatCount(job.computed, "image");
+    parts[0] += ` computed, ${formatNumber(job.unchanged)} unchanged`;
+  }
   if (job.errors) parts.push(formatCount(job.errors, "error row"));
   // With a token, the page has the accuracy of all rows.
   if (!token && formatAccuracy(job)) parts.push(formatAccuracy(job));

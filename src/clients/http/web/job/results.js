@@ -35,7 +35,9 @@ function renderLabels({ labels, label_count, sampled, total, final, moved_to }) 
   // The labels of a sample would be taken for those of the table.
   $("labels-card").hidden = !labels.length || moved_to != null;
   const entry = ({ label, count }) => ({ name: label, value: count, text: formatNumber(count) });
-  let scope = final ? `all ${formatCount(total, "row")}` : `${formatCount(sampled, "row")} so far`;
+  let scope = final
+    ? `${total > 1 ? "all " : ""}${formatCount(total, "row")}`
+    : `${formatCount(sampled, "row")} so far`;
   if (sampled < total)
     scope = `the newest ${formatNumber(sampled)} of ${formatCount(total, "row")}`;
   const others =
@@ -65,7 +67,8 @@ function describeRows(gallery, isFiltered) {
   if (counting && searched < total) {
     return `Reading the table: ${formatNumber(searched)} of ${formatCount(total, "row")} …`;
   }
-  const range = describeRange(gallery, isFiltered);
+  let range = describeRange(gallery, isFiltered);
+  if (gallery.pending) range += ` About ${formatNumber(gallery.pending)} more are not written yet.`;
   return search_scope && total ? `${range} Each has its nearest neighbors. ${search_scope}` : range;
 }
 
@@ -171,4 +174,6 @@ onFilterChange(() => load(0));
 onLeavingPage(turnPage);
 $("newer").onclick = () => turnPage(-1);
 $("older-rows").onclick = () => turnPage(1);
-$("first").onchange = () => goTo(Math.floor($("first").valueAsNumber || 1) - 1);
+$("first").onchange = async () => {
+  if (await goTo(Math.floor($("first").valueAsNumber || 1) - 1)) $("first").value = shown.skip + 1;
+};

@@ -50,13 +50,19 @@ $("tiles").addEventListener(
   { capture: true },
 );
 
+// After Full size, the keys scroll the image.
+$("tiles").onchange = () => enlargedView().querySelector(".picture").focus({ preventScroll: true });
+
 addEventListener("popstate", () => enlargedView()?.hidePopover());
 
 addEventListener("keydown", (event) => {
   const view = enlargedView();
   const direction = DIRECTIONS[event.key];
-  // At full size, the arrow keys move the image. With Alt, they belong to the browser.
-  if (!view || !direction || event.altKey || view.querySelector(".zoom").checked) return;
+  // With Alt, the arrow keys belong to the browser.
+  if (!view || !direction || event.altKey) return;
+  // They move an image that is wider than its frame.
+  const frame = view.querySelector(".frame");
+  if (frame.scrollWidth > frame.clientWidth) return;
   event.preventDefault();
   if (!isTurning) goOn(view, direction);
 });

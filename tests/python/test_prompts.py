@@ -599,7 +599,7 @@ def test_the_answers_wait_for_room_in_a_full_temporary_directory(server):
     write_images("scans", 60)
     disk = Path("disk").absolute()
     disk.mkdir()
-    prefix = [*in_mount_namespace("none", disk, "-t tmpfs -o size=300m"), "env", f"TMPDIR={disk}"]
+    prefix = [*in_mount_namespace("none", disk, "-t tmpfs -o size=400m"), "env", f"TMPDIR={disk}"]
     is_full = threading.Event()
 
     def answer_once_full(call):

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import deltalake
+import datasets
 import duckdb
 import numpy
 import pandas
@@ -141,11 +142,9 @@ def test_engines(page, flowers):
 
 
 def test_gpu(page):
-    page.skip("make gpu-libraries")
-    write_model("model.onnx", "logits", numpy.eye(3))
-    page.run_python(preprocess=shrink, names=COLORS)
+    page.replacements["make gpu-libraries"] = ""
     page.replacements["cuda"] = "cpu"
-    page.run()
+    assert "rows" in page.run()
 
 
 def test_masks(page):
@@ -232,7 +231,7 @@ def test_resume(page, flowers):
     Path("photos/nas").rename("unmounted")
     Path("photos/nas").mkdir()
     page.run(status=3)
-    page.run_python(pandas=pandas, polars=polars, duckdb=duckdb)
+    page.run_python(pandas=pandas, polars=polars, duckdb=duckdb, datasets=datasets)
 
 
 def test_rotate_key(page, introducer):

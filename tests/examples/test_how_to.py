@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
-import deltalake
 import datasets
+import deltalake
 import duckdb
 import numpy
 import pandas

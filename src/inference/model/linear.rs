@@ -126,8 +126,8 @@ impl LinearHead {
     ///
     /// # Panics
     ///
-    /// Panics if there is not one label per sample, if the embeddings differ in length, or if a class
-    /// index is not below `classes`.
+    /// Panics if there is not one label per sample, if the embeddings differ in length, or if a
+    /// class index is not below `classes`.
     pub fn train(embeddings: &[&[f32]], labels: &[usize], classes: usize) -> LinearHead {
         assert_eq!(embeddings.len(), labels.len());
         let samples = Samples::new(embeddings);

@@ -8,8 +8,8 @@ use dlc_types::source::selection::{join_glob, split_root};
 
 use crate::{Client, ClientError, datasets, registry};
 
-/// Returns the training of the `model` of a job if `train` has made it, and the address of the job's
-/// `dataset`.
+/// Returns the training of the `model` of a job if `train` has made it, and the address of the
+/// job's `dataset`.
 ///
 /// # Errors
 /// A request fails.

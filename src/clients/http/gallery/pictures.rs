@@ -7,7 +7,7 @@ use dlc_evaluation::tile::Tile;
 use dlc_messages::results::FileLocation;
 use dlc_types::parts::hash;
 
-/// The memory for the rows of earlier pages of one job. It holds 100,000 rows, unless they have maps.
+/// The memory for the earlier pages of one job. It holds 100,000 rows, unless they have maps.
 const BYTES_MAX: usize = 32 << 20;
 
 /// The latest rows of a job that any viewer has seen.

@@ -338,7 +338,7 @@ impl EarlierRows {
         } else if self.is_appending {
             InputState::Conflicting
         } else if is_same_image && input.content != Identity::content_of_url() {
-            // Nothing shows that a URL has the same image, so a new label or kept value requests it.
+            // Nothing shows that a URL has the same image, so a new label or value requests it.
             InputState::SameImage
         } else if [input.content, row.first.content].contains(&Identity::UNKNOWN) {
             InputState::Unknown

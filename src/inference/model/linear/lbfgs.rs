@@ -1,5 +1,5 @@
-//! Minimizes a smooth convex function by L-BFGS with a backtracking line search (Nocedal and Wright,
-//! "Numerical Optimization", 2006, algorithms 3.1, 7.4 and 7.5).
+//! Minimizes a smooth convex function by L-BFGS with a backtracking line search (Nocedal and
+//! Wright, "Numerical Optimization", 2006, algorithms 3.1, 7.4 and 7.5).
 
 use std::collections::VecDeque;
 

@@ -46,8 +46,8 @@ pub struct LabelSet {
 }
 
 /// Returns the classes of a job's first model, in their order. `file` has the zero-shot labels if
-/// those [replace](OutputSpec::own_label_set) the classes, and otherwise the model's manifest. If it
-/// is invalid, no node has computed a row with it, so the result is empty.
+/// those [replace](OutputSpec::own_label_set) the classes, and otherwise the model's manifest. If
+/// it is invalid, no node has computed a row with it, so the result is empty.
 pub fn parse_classes(output: &OutputSpec, file: &[u8]) -> Vec<String> {
     let classes = match output.own_label_set() {
         Some(_) => LabelSet::parse(file).map(|set| set.labels),

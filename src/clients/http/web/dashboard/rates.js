@@ -1,5 +1,5 @@
-// The throughput chart. A fair schedule keeps the lines of all jobs of one weight within a band that
-// is 10 % wide. The node keeps the history, so the chart is complete when a page opens.
+// The throughput chart. A fair schedule keeps the lines of all jobs of one weight within a band
+// that is 10 % wide. The node keeps the history, so the chart is complete when a page opens.
 
 import { $, svgElement } from "../dom.js";
 import { formatList, formatNumber, jobColor } from "./format.js";
@@ -35,7 +35,7 @@ function chooseScale(chart, running) {
   return 1.15 * top || 1;
 }
 
-/** Returns the fair rate of a job with this `weight` whenever it ran beside others, oldest first. */
+/** Returns the fair rate of a job with this `weight` while others ran too, oldest first. */
 function fairRates(chart, weight) {
   const byAge = Map.groupBy(Object.values(chart.jobs).flat(), (sample) => sample.age_ms);
   const rates = [];

@@ -138,7 +138,7 @@ function goTo(skip) {
   return skip > 0 ? load(skip, shown.counting ? null : shown.matches) : load(0);
 }
 
-/** Turns to the newer page for -1, and to the older one for 1. Resolves with whether there is one. */
+/** Turns to the newer page for -1, or the older one for 1. Resolves with whether there is one. */
 async function turnPage(direction) {
   const skip = Math.max(0, shown.skip + direction * shown.page_size);
   if (skip === shown.skip || skip >= shown.matches) return false;

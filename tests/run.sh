@@ -96,6 +96,9 @@ count() {
         grep -Eo "[0-9]+ ($1)" | awk '{ sum += $1 } END { print sum + 0 }'
 }
 
+# The end of the output says why each Rust test has failed.
+[ "$status" = 0 ] || grep -a -A 3 "^thread '.*::.* panicked at" "$rust_log" | cut -c 1-500
+
 # To Rust's harness, a test that skips itself has passed.
 grep -ao 'SKIPPED .*' "$rust_log" | sort -u
 skips=$(grep -ao 'SKIPPED [^ ]*' "$rust_log" | sort -u | wc -l)

@@ -52,6 +52,18 @@ pub fn choose(page: &mut Browser, id: &str, value: &str) {
     ));
 }
 
+/// Returns the first page of a job's gallery. One request counts rows only for a bounded time, so
+/// this asks until all are counted, as the page does.
+fn counted_gallery(addr: SocketAddr, token: &str, job: usize) -> Value {
+    let mut gallery = Value::Null;
+    wait_until("the gallery has counted all rows", TIMEOUT, || {
+        let body = get(addr, &format!("/api/jobs/{job}/gallery?token={token}")).1;
+        gallery = serde_json::from_str(&body).unwrap();
+        gallery["counting"] != true
+    });
+    gallery
+}
+
 /// Writes a detector with a malicious label, images with malicious names, and a corrupt image.
 fn write_hostile_job(dir: &Path) {
     fs::write(dir.join("yolo.onnx"), yolov8()).unwrap();
@@ -158,7 +170,7 @@ fn a_token_of_the_dashboard_shows_images_of_rows_but_submits_nothing() {
         ["./photos", "./photos/list.txt", "./photos/0.tar", "./photos/0.parquet", "stored"];
     for (job, dataset) in datasets.into_iter().enumerate() {
         cluster.ok("n1", &["--json", "infer", "net.onnx", dataset, "--task", "raw", "--out", "-"]);
-        let row = get_json(&format!("/api/jobs/{job}/gallery"))["rows"][0]["row"].take();
+        let row = counted_gallery(addr, &token, job)["rows"][0]["row"].take();
         let path = format!("/api/jobs/{job}/images/{}", row.as_str().unwrap());
         let image = get_image(addr, &format!("{path}?token={token}"));
         assert_eq!(image.get_pixel(200, 200).0, [29; 3], "{dataset}");
@@ -209,8 +221,7 @@ fn the_rows_of_a_table_show_only_the_images_that_they_were_computed_from() {
     };
     let (addr, token) = split_url(&dashboard_url(&cluster, "n1"));
     let image_status = |job: usize| {
-        let gallery = get(addr, &format!("/api/jobs/{job}/gallery?token={token}")).1;
-        let row = serde_json::from_str::<Value>(&gallery).unwrap()["rows"][0]["row"].take();
+        let row = counted_gallery(addr, &token, job)["rows"][0]["row"].take();
         get(addr, &format!("/api/jobs/{job}/images/{}?token={token}", row.as_str().unwrap())).0
     };
     write_images(1);
@@ -245,9 +256,10 @@ fn the_gallery_counts_large_rows_but_does_not_send_their_kept_values() {
     cluster.ok("n1", &[&infer[..], &["--keep", "note"]].concat());
     cluster.ok("n1", &["wait", "0"]);
     let (addr, token) = split_url(&dashboard_url(&cluster, "n1"));
-    let gallery = get(addr, &format!("/api/jobs/0/gallery?token={token}")).1;
-    assert_eq!(serde_json::from_str::<Value>(&gallery).unwrap()["sampled"], 70);
-    assert!(gallery.len() < 100_000, "{} bytes", gallery.len());
+    let gallery = counted_gallery(addr, &token, 0);
+    assert_eq!(gallery["sampled"], 70);
+    let bytes = gallery.to_string().len();
+    assert!(bytes < 100_000, "{bytes} bytes");
 }
 
 #[test]
@@ -310,7 +322,7 @@ fn the_page_of_embeddings_shows_the_images_of_nearest_neighbors() {
     }
     let url = dashboard_url(&cluster, "n1");
     let (addr, token) = split_url(&url);
-    let gallery = get(addr, &format!("/api/jobs/1/gallery?token={token}")).1;
+    let gallery = counted_gallery(addr, &token, 1).to_string();
     assert!(
         gallery.contains("a sample, the rows around this page, and compares 2,000 embeddings"),
         "{gallery}"

@@ -12,6 +12,25 @@ use tempfile::TempDir;
 
 use crate::{TIMEOUT, in_new_session, wait_until};
 
+/// A JavaScript function that scrolls the element of a selector into view, and returns its centre.
+/// Until a click reaches that element, the page sees no other click.
+const AIM: &str = "(selector) => {
+    window.clickGuard ??= (event) => {
+        if (clickTarget == null || document.querySelector(clickTarget)?.contains(event.target)) {
+            window.clickTarget = null;
+        } else {
+            event.preventDefault();
+            event.stopImmediatePropagation();
+        }
+    };
+    addEventListener('click', clickGuard, { capture: true });
+    window.clickTarget = selector;
+    const element = document.querySelector(selector);
+    element.scrollIntoView({ block: 'center' });
+    const box = element.getBoundingClientRect();
+    return { x: box.x + box.width / 2, y: box.y + box.height / 2 };
+}";
+
 /// A headless Chromium with one open page. Dropping it kills the browser.
 pub struct Browser {
     child: Child,
@@ -142,26 +161,22 @@ impl Browser {
         self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
-    /// Scrolls the first element that matches `selector` into view and returns its centre.
-    fn centre_of(&mut self, selector: &str) -> (f64, f64) {
-        let found = self.evaluate(&format!(
-            "{{ const it = document.querySelector({selector:?}); it.scrollIntoView({{ block: \
-             'center' }});
-               const box = it.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height \
-             / 2] }}"
-        ));
-        (found[0].as_f64().expect(selector), found[1].as_f64().expect(selector))
-    }
-
-    /// Clicks the first element that matches `selector`.
+    /// Clicks the first element that matches `selector`. A page that is still loading can move the
+    /// element away from the pointer. Such a click has no effect, and the pointer follows.
     pub fn click(&mut self, selector: &str) {
-        let (x, y) = self.centre_of(selector);
-        for kind in ["mousePressed", "mouseReleased"] {
-            self.call(
-                "Input.dispatchMouseEvent",
-                json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 }),
-            );
-        }
+        wait_until(&format!("a click reaches {selector}"), TIMEOUT, || {
+            let centre = self.evaluate(&format!("({AIM})({selector:?})"));
+            let x = centre["x"].as_f64().expect(selector);
+            let y = centre["y"].as_f64().expect(selector);
+            for kind in ["mousePressed", "mouseReleased"] {
+                self.call(
+                    "Input.dispatchMouseEvent",
+                    json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 }),
+                );
+            }
+            // The variable is gone if the click has loaded another page.
+            self.evaluate("window.clickTarget != null") != true
+        });
     }
 
     /// Presses the key with this name and Windows key `code`, such as `Escape` and 27.

@@ -13,9 +13,11 @@
 //! Float32 on a GPU also computes while its sample is incomplete, because the CPU would take too
 //! long. Until the job has a suitable image, it is checked on a generated one.
 //!
-//! Only the reference can blame an image: see [`fallback`].
+//! Only the reference can blame an image: see [`fallback`]. A GPU that decodes JPEG files has
+//! a further check: see [`decoding`].
 
 mod breaks;
+mod decoding;
 mod fallback;
 mod reference;
 mod sample;
@@ -33,6 +35,7 @@ use dlc_types::model::precision::{Arithmetic, ArithmeticChoice, Precision};
 use parking_lot::Mutex;
 
 use self::breaks::Breaks;
+use self::decoding::DecoderStanding;
 use self::sample::{SAMPLE_IMAGES, Sample};
 use crate::model::{LoadedModel, PassContext, RowSpec};
 
@@ -48,8 +51,12 @@ pub struct CandidateChecks {
     has_broken_runner: AtomicBool,
 }
 
-/// The candidates of one model, best first.
-struct Verdicts(Vec<Standing>);
+/// What a job knows about one model.
+struct Verdicts {
+    /// Best first.
+    candidates: Vec<Standing>,
+    decoder: DecoderStanding,
+}
 
 /// What a job knows about one candidate.
 struct Standing {
@@ -93,6 +100,10 @@ impl Verdict {
         }
     }
 
+    fn is_accepted(&self) -> bool {
+        matches!(self, Verdict::Accepted(_))
+    }
+
     fn is_rejected(&self) -> bool {
         matches!(self, Verdict::Rejected(_))
     }
@@ -105,12 +116,13 @@ impl Verdicts {
             verdict: Verdict::Sampling(Sample::new(*execution)),
             breaks: Breaks::default(),
         };
-        Verdicts(candidates.iter().map(unchecked).collect())
+        let candidates = candidates.iter().map(unchecked).collect();
+        Verdicts { candidates, decoder: DecoderStanding::default() }
     }
 
     /// Returns the execution that computes the next rows.
     fn current(&self) -> Execution {
-        for Standing { execution, verdict, .. } in &self.0 {
+        for Standing { execution, verdict, .. } in &self.candidates {
             match verdict {
                 Verdict::Accepted(_) => return *execution,
                 Verdict::Sampling(_) if !execution.is_half() => return *execution,
@@ -122,22 +134,20 @@ impl Verdicts {
 
     /// Returns a line for the user, unless the model runs as expected in float32.
     fn reason(&self) -> Option<String> {
-        let Standing { execution: best, verdict, .. } = self.0.first()?;
+        let Standing { execution: best, verdict, .. } = self.candidates.first()?;
         let cause = match verdict {
             Verdict::Accepted(line) if best.is_half() => return Some(line.clone()),
             Verdict::Accepted(_) | Verdict::Sampling(_) => return None,
             Verdict::Rejected(cause) => cause,
         };
         let current = self.current();
-        let mut reason = match (best.processor, current.processor, &self.0.last()?.verdict) {
+        Some(match (best.processor, current.processor, &self.candidates.last()?.verdict) {
             (Processor::Gpu, Processor::Cpu, Verdict::Rejected(last_cause)) => {
                 format!("using the CPU, because {last_cause}")
             }
             _ if best.is_half() => format!("using float32, because {cause}"),
             _ => format!("using {current} without TF32, because {cause}"),
-        };
-        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-        Some(reason.replace(char::is_control, " "))
+        })
     }
 }
 
@@ -150,11 +160,11 @@ impl CandidateChecks {
             if verdicts.current().is_half() {
                 arithmetic = verdicts.current().arithmetic;
             }
-            match verdicts.reason() {
-                Some(reason) if model.manifest.is_composite() => {
-                    reasons.push(format!("{name}: {reason}"));
-                }
-                reason => reasons.extend(reason),
+            for mut reason in verdicts.reason().into_iter().chain(verdicts.decoder.reason()) {
+                reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+                let reason = reason.replace(char::is_control, " ");
+                let is_composite = model.manifest.is_composite();
+                reasons.push(if is_composite { format!("{name}: {reason}") } else { reason });
             }
         }
         let has_matrix_units =

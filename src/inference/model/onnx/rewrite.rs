@@ -7,10 +7,12 @@
 mod attention;
 mod biases;
 mod constant;
+pub mod epilogues;
 mod float16;
 mod graph;
 mod linear;
 mod operator;
+mod patches;
 mod residuals;
 mod scales;
 
@@ -26,6 +28,8 @@ pub enum FloatType {
     Float32,
     /// Float16, for the operators that are known to tolerate it.
     Float16,
+    /// Float16 with fused [`epilogues`], which only a session that has their operator can run.
+    Float16WithEpilogues,
 }
 
 /// An ONNX file whose large tensors are external data.
@@ -44,11 +48,15 @@ pub struct RewrittenGraph<'a> {
 /// Fails if the file is malformed.
 pub fn rewrite(file: &[u8], float_type: FloatType) -> Result<RewrittenGraph<'_>, OnnxError> {
     let mut graph = Graph::parse(file)?;
-    for step in [scales::fold, attention::fuse, biases::fold, residuals::fuse] {
+    for step in [scales::fold, attention::fuse, biases::fold, residuals::fuse, patches::flatten] {
         step(&mut graph);
         graph.prune();
     }
-    if float_type == FloatType::Float16 {
+    if float_type == FloatType::Float16WithEpilogues {
+        epilogues::fuse(&mut graph);
+        graph.prune();
+    }
+    if float_type != FloatType::Float32 {
         float16::convert(&mut graph);
         graph.prune();
     }

@@ -1,6 +1,7 @@
 //! Tests of the choice among candidates, with fake runners whose outputs follow from the number
 //! of an image.
 
+mod decoding;
 mod gpu;
 
 use std::ops::Range;
@@ -9,7 +10,7 @@ use std::sync::atomic::AtomicUsize;
 
 use dlc_image::InputImage;
 use dlc_model::backend::{
-    Backend, BackendError, BackendLoader, Backends, GraphForm, Obstacle, Placement,
+    Backend, BackendError, BackendLoader, Backends, GpuError, GraphForm, Obstacle, Placement,
     StartedCandidate,
 };
 use dlc_model::manifest::Manifest;

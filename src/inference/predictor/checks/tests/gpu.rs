@@ -2,8 +2,7 @@
 
 use super::*;
 
-const ORIGINAL: Execution =
-    Execution { processor: Processor::Gpu, batch_size: Some(12), ..Execution::REFERENCE };
+const ORIGINAL: Execution = Execution { batch_size: Some(12), ..Execution::GPU };
 const TUNED: Execution = Execution { graph: GraphForm::Rewritten, ..ORIGINAL };
 const FLOAT16: Execution = Execution { arithmetic: Arithmetic::Float16, ..TUNED };
 

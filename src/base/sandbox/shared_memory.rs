@@ -8,11 +8,16 @@ use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::ptr::null_mut;
 
+use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};
 
 /// Number of slots in the shared memory, each of which holds the data of one request. Consecutive
 /// requests use the slots in turn.
 pub const SLOTS: usize = 2;
+/// A larger request is copied by several threads. One thread would take as long for a batch as a
+/// fast GPU takes to compute it.
+const BYTES_PER_THREAD: usize = 8 << 20;
+const THREADS_MAX: usize = 4;
 
 /// A mapping of the anonymous file that a parent shares with its sandbox process. Pages use memory
 /// only once they are written.
@@ -68,15 +73,33 @@ impl SharedMemory {
     ///
     /// Panics if `parts` do not fit in a slot.
     pub(super) fn write_next_slot(&mut self, parts: &[&[u8]]) {
-        let (mut offset, size) = self.locate_slot(self.written);
-        assert!(parts.iter().map(|part| part.len()).sum::<usize>() <= size, "they fit in a slot");
-        self.written += 1;
+        let (start, size) = self.locate_slot(self.written);
+        let mut places = Vec::with_capacity(parts.len());
+        let mut bytes = 0;
         for part in parts {
-            // SAFETY: the range is mapped, the size is sealed, and the parent has no reference into
-            // it.
-            unsafe { self.start.add(offset).copy_from_nonoverlapping(part.as_ptr(), part.len()) };
-            offset += part.len();
+            places.push((start + bytes, part));
+            bytes += part.len();
         }
+        assert!(bytes <= size, "they fit in a slot");
+        self.written += 1;
+
+        let memory = &*self;
+        let places = Mutex::new(places);
+        let next_place = || places.lock().pop();
+        let copy = || {
+            while let Some((offset, part)) = next_place() {
+                // SAFETY: the range is mapped, the size is sealed, and the parent has no reference
+                // into it. No two places overlap.
+                unsafe { memory.start.add(offset).copy_from(part.as_ptr(), part.len()) };
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 1..(bytes / BYTES_PER_THREAD).min(THREADS_MAX) {
+                // If a thread cannot start, the other threads copy its parts.
+                let _ = std::thread::Builder::new().spawn_scoped(scope, copy);
+            }
+            copy();
+        });
     }
 
     /// Returns the slot of the request with this `number`, counted from 0.
@@ -101,6 +124,20 @@ impl Drop for SharedMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_request_arrives_whole_and_in_order() {
+        let part = |number| vec![number; BYTES_PER_THREAD / 16 + usize::from(number)];
+        let parts = Vec::from_iter((1..=64).map(part));
+        let expected = parts.concat();
+        let (mut parent, file) = SharedMemory::create(expected.len()).unwrap();
+        let process = SharedMemory::open(file.as_fd()).unwrap();
+        for number in 0..SLOTS {
+            parent.write_next_slot(&Vec::from_iter(parts.iter().map(Vec::as_slice)));
+            // SAFETY: nothing is written while the slot is compared.
+            assert!(unsafe { process.slot(number) } == expected);
+        }
+    }
 
     #[test]
     fn the_size_is_sealed() {

@@ -17,10 +17,9 @@ use crate::load_waits::LoadWaits;
 use crate::state::BATCH_MAX;
 use crate::worker::{INCARNATION_SHIFT, STATUS_INTERVAL};
 
-/// The number of images per compute thread that an automatically sized task may have, even if that
-/// exceeds [`BATCH_MAX`]. A node with eight GPUs would otherwise finish a task, and wait for the
-/// next, seven times per second.
-const LARGE_TASK_ROUNDS: usize = 16;
+/// The number of rounds that an automatically sized task may have, even if that exceeds
+/// [`BATCH_MAX`]. A GPU idles between two tasks, and a fast one computes this many batches a second.
+const LARGE_TASK_ROUNDS: usize = 64;
 /// Maximum number of inputs in an automatically sized task.
 pub(crate) const LARGE_TASK_INPUTS_MAX: usize = 16_384;
 

@@ -2,6 +2,7 @@
 
 A module's submodules count as that module, and a name that a parent re-exports counts as a name of
 the module that defines it. Tests and comments are ignored. Method calls are not imports.
+A module `migrations` is ignored too: it converts into the live types, whose attributes name it.
 
 `make lint` runs this from the root of the repository. Arguments such as `tables` select crates.
 """
@@ -92,7 +93,7 @@ def sibling_imports(crate):
     for module in crate.descendants():
         for path in module.paths():
             target = module.resolve(path, module)
-            if target and module not in target.lineage:
+            if target and module not in target.lineage and target.directory.name != "migrations":
                 # The import counts for `module` or its ancestor, whichever is a sibling of
                 # `target`.
                 sibling = module.lineage[len(target.lineage) - 1]

@@ -10,7 +10,7 @@ use crate::migrations::IsMigratedV2;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::stored::{converted, since};
-use crate::model::precision::Precision;
+use crate::model::precision::{DefaultScale, Precision};
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
 use crate::source::kept::{KeptColumn, KeptType};
@@ -147,24 +147,6 @@ pub struct OutputSpec {
     /// The start of the prompt of an endpoint, for pages to show. It determines no row.
     #[serde(deserialize_with = "since::<6, _, _>")]
     pub prompt: Option<String>,
-}
-
-/// At which scale a large JPEG is decoded without `--full-decode`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum DefaultScale {
-    /// The full scale, unless the job has `--precision half`.
-    #[default]
-    ByPrecision,
-    /// The scale that the model needs. A job or a table that has begun that way continues so.
-    Reduced,
-}
-
-impl DefaultScale {
-    /// Returns whether a job with this `precision` decodes at a reduced scale.
-    pub fn is_reduced(self, precision: Precision) -> bool {
-        self == DefaultScale::Reduced || precision == Precision::Half
-    }
 }
 
 /// A field that some detectors give each box, beside its label, confidence and bounds.

@@ -13,8 +13,9 @@ use serde::Deserialize;
 use crate::Digest;
 use crate::encode;
 use crate::encoding::stored::{Stored, since};
-use crate::job::{DefaultScale, IdempotencyKey, JobSpec, OutputSpec, SinkSpec, SourceSpec};
+use crate::job::{IdempotencyKey, JobSpec, OutputSpec, SinkSpec, SourceSpec};
 use crate::metrics::accuracy::ClassSample;
+use crate::model::precision::DefaultScale;
 use crate::model::{FileRef, ModelIdentity, ModelKey};
 use crate::outcome::{Outcome, RowBytes};
 use crate::parts::{

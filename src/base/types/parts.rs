@@ -40,8 +40,8 @@ pub use self::inspection::{
 pub use self::names::{DestinationFile, PartName, PartVersion, SettingsTag};
 pub use self::signatures::without_signature;
 use crate::encoding::stored::{converted, since};
-use crate::job::DefaultScale;
 use crate::model::ModelIdentity;
+use crate::model::precision::DefaultScale;
 use crate::source::kept::KeptColumn;
 use crate::source::omissions::Tally;
 use crate::source::selection::Format;

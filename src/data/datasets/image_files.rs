@@ -9,7 +9,6 @@ use std::sync::Arc;
 use dlc_image::{Format, ImageError};
 use dlc_types::source::listing::FilePart;
 
-use crate::labels::{LABELS_FILE, Labels, LabelsError};
 use crate::shard_files::shard_format;
 use dlc_storage::names::{has_data_extension, has_image_extension};
 use dlc_storage::{
@@ -21,21 +20,6 @@ pub(crate) const HEADER_BYTES: u64 = 64;
 /// The number of entries of a remote store that are examined at once, each on a thread if it needs
 /// a request.
 const EXAMINED_AT_ONCE: usize = 32;
-
-/// Returns the true labels of the images in `store`.
-pub(crate) fn load_labels(store: &Arc<dyn Store>) -> Result<Labels, RootError> {
-    match Labels::load(store.clone()) {
-        Ok(labels) => Ok(labels),
-        Err(LabelsError::Unreadable(SourceError::Root(error))) => Err(error),
-        Err(LabelsError::Unreadable(SourceError::File(FileError::Download(cause))))
-            if cause.is_transient() =>
-        {
-            let address = store.path().join(LABELS_FILE).display().to_string();
-            Err(RootError::Bucket { address, cause })
-        }
-        Err(error) => Err(RootError::Dataset(format!("in {}, {error}", store.path().display()))),
-    }
-}
 
 /// Lists the images below a local directory, as a job would.
 ///

@@ -106,6 +106,21 @@ enum Origin {
     },
 }
 
+/// Returns the true labels of the images in `store`.
+pub(crate) fn load_labels(store: &Arc<dyn Store>) -> Result<Labels, RootError> {
+    match Labels::load(store.clone()) {
+        Ok(labels) => Ok(labels),
+        Err(LabelsError::Unreadable(SourceError::Root(error))) => Err(error),
+        Err(LabelsError::Unreadable(SourceError::File(FileError::Download(cause))))
+            if cause.is_transient() =>
+        {
+            let address = store.path().join(LABELS_FILE).display().to_string();
+            Err(RootError::Bucket { address, cause })
+        }
+        Err(error) => Err(RootError::Dataset(format!("in {}, {error}", store.path().display()))),
+    }
+}
+
 /// The start of a path's digest. For ten million files, the paths themselves would take a gigabyte.
 pub(crate) type PathKey = [u8; 16];
 

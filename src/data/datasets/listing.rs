@@ -17,9 +17,8 @@ use dlc_types::source::selection::Format;
 
 use crate::census::Census;
 use crate::error::DatasetError;
-use crate::image_files::load_labels;
 use crate::imageless_directories::ImagelessDirectories;
-use crate::labels::{Labels, is_labels_file};
+use crate::labels::{Labels, is_labels_file, load_labels};
 use crate::managed_tables::TableCheck;
 use crate::source::Source;
 use crate::{missing_paths, shards, witnesses};

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use dlc_types::Digest;
 use dlc_types::encoding::stored::VERSION;
-use dlc_types::job::DefaultScale;
+use dlc_types::model::precision::DefaultScale;
 use dlc_types::parts::{Identity, IdentityKind, PartName, SourceColumns};
 use dlc_types::row::Row;
 use dlc_types::source::address::is_url;

@@ -17,11 +17,13 @@ use dlc_types::parts::ShortDigest;
 use parking_lot::Mutex;
 
 use crate::extra_values::ExtraValues;
-use crate::model::PANIC_MESSAGE;
 use crate::pool::{Overdue, Pool, Watch};
 use crate::region_input::RegionInput;
 use crate::views;
 pub use crate::views::DecodeSpec;
+
+/// The message in the row of an image that has caused a panic, which is a bug in dlc.
+pub(crate) const PANIC_MESSAGE: &str = "this image caused a panic: report it with the log";
 
 /// Once this many decoding threads are stuck, files are decoded in sandboxed subprocesses instead.
 /// Unlike a thread, a subprocess can be killed.

@@ -26,6 +26,7 @@ use dlc_types::outcome::Outcome;
 
 use self::bundle::LoadedExtra;
 use crate::checks::{CandidateChecks, CheckedModel};
+use crate::decoder::PANIC_MESSAGE;
 use crate::gpu_share::GpuShare;
 use crate::views::{DecodeSpec, ViewSpec};
 
@@ -82,9 +83,6 @@ pub(crate) struct PassContext<'a> {
 
 /// Sees the tensors of each image, before the postprocessor consumes them.
 type Observer<'a> = &'a mut dyn FnMut(&Arc<View>, &NamedTensors);
-
-/// The message in the row of an image that has caused a panic, which is a bug in dlc.
-pub(crate) const PANIC_MESSAGE: &str = "this image caused a panic: report it with the log";
 
 /// Why a whole batch has no rows.
 #[derive(Debug)]

@@ -41,6 +41,24 @@ impl FromStr for Precision {
     }
 }
 
+/// At which scale a large JPEG is decoded without `--full-decode`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DefaultScale {
+    /// The full scale, unless the job has `--precision half`.
+    #[default]
+    ByPrecision,
+    /// The scale that the model needs. A job or a table that has begun that way continues so.
+    Reduced,
+}
+
+impl DefaultScale {
+    /// Returns whether a job with this `precision` decodes at a reduced scale.
+    pub fn is_reduced(self, precision: Precision) -> bool {
+        self == DefaultScale::Reduced || precision == Precision::Half
+    }
+}
+
 /// The type of the numbers with which a runner computes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

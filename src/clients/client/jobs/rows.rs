@@ -24,7 +24,6 @@ use super::error::ResultsError;
 use super::last_rows::{LastRows, RowLimit};
 use super::merge::Merge;
 use super::parts::{PartModels, Parts, decode};
-use super::snapshot::{PartId, Snapshot};
 use crate::failover::Failover;
 use crate::{Client, ClientError, ask, transfer};
 
@@ -53,13 +52,13 @@ pub struct Rows<'a> {
     /// for a running job, and after that check.
     pub(super) expected: Option<u64>,
     client: &'a mut Client,
-    failover: Failover,
+    pub(super) failover: Failover,
     job: JobId,
     /// Rows that were read ahead. They come before all others.
     peeked: VecDeque<Row>,
     /// The unread parts of `--out DIR/`, or `None` if the job has no such table. They come before
     /// the rows of the workers.
-    table: Option<Parts>,
+    pub(super) table: Option<Parts>,
     /// The rows of the table's current part that were not returned yet.
     decoded: VecDeque<Row>,
     /// The workers of a running job that hold rows. They are asked before any part is read.
@@ -143,18 +142,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Reads the last unwritten rows, as many as `limit` allows, and leaves the parts unread.
-    pub(super) fn into_snapshot(mut self, limit: RowLimit) -> Result<Snapshot, ClientError> {
-        // A part that a worker writes from now on is left out, so that no row counts twice.
-        let stored = self.take_stored().into_iter().map(|(_, name)| PartId::Stored(name));
-        let mut unwritten = self.last_unwritten(limit)?.into_rows();
-        unwritten.retain(|row| !row.is_note());
-        let files = self.table.iter().flat_map(|table| &table.files);
-        let parts = files.map(|file| PartId::Table(*file)).chain(stored).rev().collect();
-        let Rows { output, location, table, failover, .. } = self;
-        Ok(Snapshot { output, location, summary: None, unwritten, parts, table, failover })
-    }
-
-    fn last_unwritten(&mut self, limit: RowLimit) -> Result<LastRows, ClientError> {
+    pub(super) fn last_unwritten(&mut self, limit: RowLimit) -> Result<LastRows, ClientError> {
         self.read_holders(limit)?;
         let mut last = LastRows::new(limit);
         while let Some(row) = self.merge.pop().map_err(ResultsError::TemporaryFile)? {
@@ -164,7 +152,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Removes the unread parts in SDFS, and orders them by the input index of their last row.
-    fn take_stored(&mut self) -> Vec<(RowSpan, FileName)> {
+    pub(super) fn take_stored(&mut self) -> Vec<(RowSpan, FileName)> {
         let mut stored = Vec::from_iter(std::mem::take(&mut self.stored));
         stored.sort_by_key(|(span, _)| span.last);
         stored

@@ -10,7 +10,7 @@ use dlc_types::{FileName, JobId};
 use super::last_rows::RowLimit;
 use super::parts::Parts;
 use super::results::{is_stored, results, rows_so_far};
-use super::rows::{read_file, read_stored};
+use super::rows::{Rows, read_file, read_stored};
 use crate::failover::Failover;
 use crate::{Client, ClientError};
 
@@ -35,8 +35,8 @@ pub struct Snapshot {
     pub unwritten: Vec<Row>,
     /// All parts, newest first.
     pub parts: Vec<PartId>,
-    pub(super) table: Option<Parts>,
-    pub(super) failover: Failover,
+    table: Option<Parts>,
+    failover: Failover,
 }
 
 impl Snapshot {
@@ -46,10 +46,21 @@ impl Snapshot {
     /// The job is unknown, its results were deleted or freed, or a request fails.
     pub fn take(client: &mut Client, job: JobId, limit: RowLimit) -> Result<Snapshot, ClientError> {
         if !is_stored(client, job)? {
-            return rows_so_far(client, job)?.into_snapshot(limit);
+            return Snapshot::of_rows(rows_so_far(client, job)?, limit);
         }
         let ended = results(client, job)?;
-        Ok(Snapshot { summary: Some(ended.summary), ..ended.rows.into_snapshot(limit)? })
+        Ok(Snapshot { summary: Some(ended.summary), ..Snapshot::of_rows(ended.rows, limit)? })
+    }
+
+    fn of_rows(mut rows: Rows, limit: RowLimit) -> Result<Snapshot, ClientError> {
+        // A part that a worker writes from now on is left out, so that no row counts twice.
+        let stored = rows.take_stored().into_iter().map(|(_, name)| PartId::Stored(name));
+        let mut unwritten = rows.last_unwritten(limit)?.into_rows();
+        unwritten.retain(|row| !row.is_note());
+        let files = rows.table.iter().flat_map(|table| &table.files);
+        let parts = files.map(|file| PartId::Table(*file)).chain(stored).rev().collect();
+        let Rows { output, location, table, failover, .. } = rows;
+        Ok(Snapshot { output, location, summary: None, unwritten, parts, table, failover })
     }
 
     /// Returns the rows of one of [`Snapshot::parts`], oldest first.

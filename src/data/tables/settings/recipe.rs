@@ -5,9 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::migrations;
-use dlc_types::job::{
-    BoxField, DefaultScale, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling,
-};
+use dlc_types::job::{BoxField, ExtraColumn, JobSpec, OutputSpec, SelectedOutput, Tiling};
+use dlc_types::model::precision::DefaultScale;
 use dlc_types::model::precision::Precision;
 use dlc_types::model::{HubCommit, ModelIdentity, ModelKey, OutputKind};
 use dlc_types::parts::PartsSpec;

@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -48,7 +49,9 @@ def infer(model: str, images: Path, device: str, *options: str, cores: int | Non
         command = [f"{os.environ['DLC_BIN']}/dlc", "--node", "private", "--json", "infer", model]
         command += [str(images), "--device", device, "--out", str(out), "--verbose", *options]
         allowed = ",".join(map(str, sorted(os.sched_getaffinity(0))[:cores]))
-        result = subprocess.run(["taskset", "-c", allowed, *command], capture_output=True, text=True)
+        result = subprocess.run(
+            ["taskset", "-c", allowed, *command], capture_output=True, text=True
+        )
         if result.returncode not in (0, SOME_ERROR_ROWS):
             sys.exit(f"error: {model} has failed on {device}:\n{result.stderr}")
         rows = pyarrow.parquet.read_table(out).sort_by("file").to_pylist()
@@ -185,7 +188,7 @@ def write_jpegs(images: Path, directory: Path) -> None:
     generator = numpy.random.default_rng(0)
     originals = sorted(images.rglob("*.jpg"))[:IMAGES_MAX]
     for number in range(LEADING_FILES):
-        (directory / f"a{number:04}-leading.jpg").write_bytes(originals[number % len(originals)].read_bytes())
+        shutil.copy(originals[number % len(originals)], directory / f"a{number:04}-leading.jpg")
     for number, path in enumerate(originals):
         image = Image.open(path).convert("RGB")
         rotation = Image.Exif()
@@ -203,7 +206,9 @@ def write_jpegs(images: Path, directory: Path) -> None:
             "damaged": plain[:at] + bytes(512) + plain[at + 512 :],
         }
         for kind, file in files.items():
-            (directory / f"b{number:04}-{kind}.jpg").write_bytes(file)
+            # Damaged files come last, because they may end the GPU's share of the decoding.
+            prefix = "c" if kind == "damaged" else "b"
+            (directory / f"{prefix}{number:04}-{kind}.jpg").write_bytes(file)
 
 
 def check_decoding(model: str, images: Path) -> bool:
@@ -226,8 +231,10 @@ def check_decoding(model: str, images: Path) -> bool:
         worst = min(cosine(row["embedding"], other["embedding"]) for row, other in results)
         is_right &= worst >= COSINE_MIN
         details = f"the worst cosine is {worst:.6f}"
-    # A model that is sensitive to its pixels keeps those of the CPU.
-    verdicts = ("the GPU decodes", "pixels change the rows", "has no JPEG decoder")
+    verdicts = ["the GPU decodes", "has no JPEG decoder"]
+    if "label" in run.rows[0]:
+        # A classifier may be so sensitive to its pixels that it keeps those of the CPU.
+        verdicts.append("pixels change the rows")
     is_right &= any(verdict in run.reasons for verdict in verdicts)
     details += f"; {overlooked} of {len(damaged)} damaged files have a result {run.reasons}"
     return report(f"{model}, JPEG files", is_right, details)

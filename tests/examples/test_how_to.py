@@ -248,6 +248,13 @@ def test_rotate_key(page, introducer):
     assert not members("--cluster-key", "old.key")
 
 
+def test_large_job(page, store, flowers):
+    upload(store, "data/shards/0.tar", tar_shard(flowers["daisy"][:4]))
+    page.skip("tar xzf")
+    assert "4 rows" in page.run()
+    assert "4 rows" in page.run()
+
+
 def test_shards(page, store, flowers):
     paths = flowers["daisy"][:4]
     images = pyarrow.table({"id": range(4), "image": [path.read_bytes() for path in paths]})

@@ -26,6 +26,7 @@ extern "C" {
 
 int nvjpegCreateEx() { return 0; }
 int nvjpegJpegStateCreate() { return 0; }
+int nvjpegDecodeBatchedPreAllocate() { return 0; }
 int nvjpegDecodeBatchedInitialize(void *, void *, int size) { return batch_size = size, 0; }
 
 int nvjpegDecodeBatched(void *, void *, unsigned char **files, size_t *lengths, Destination *targets) {

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
-use super::shared_memory::SharedMemory;
+use super::shared_memory::{SLOTS, SharedMemory};
 use super::{
     SANDBOX_FLAG, SCRATCH_VARIABLE, SWITCH_VARIABLE, SandboxError, descriptors, receive,
     receive_response, send,
@@ -75,17 +75,18 @@ impl BusyTime {
 
 /// A confined subprocess. It is killed when this is dropped, and when its parent dies.
 ///
-/// Two threads can have a request under way at once: the second is sent while the first is served.
-/// Each uses its own *slot* of the shared memory.
+/// Up to [`SLOTS`] threads can have a request under way at once: a request is sent while earlier
+/// ones are served. Each uses its own *slot* of the shared memory.
 pub struct Sandbox {
     child: Mutex<Child>,
     process_id: u32,
     socket: UnixStream,
-    /// The shared memory. A request holds this lock while it is sent and until it has locked
-    /// `receiving`, so that responses are read in the order of their requests.
+    /// The shared memory. A request holds this lock while it is sent.
     sending: Mutex<SharedMemory>,
-    /// A request holds this lock while it waits for its response.
-    receiving: Mutex<BusyTime>,
+    /// The number of requests that have ended. They end in the order in which they were sent.
+    ended: Mutex<usize>,
+    has_ended: Condvar,
+    busy_time: Mutex<BusyTime>,
     /// Whether the process was killed, or a request has found it dead.
     has_failed: AtomicBool,
     /// Keeps the thread that spawned the process alive. The kernel kills the process when that
@@ -175,7 +176,9 @@ impl Sandbox {
             child: child.into(),
             socket,
             sending: memory.into(),
-            receiving: Mutex::default(),
+            ended: Mutex::default(),
+            has_ended: Condvar::new(),
+            busy_time: Mutex::default(),
             has_failed: false.into(),
             _parent_thread,
         })
@@ -196,7 +199,7 @@ impl Sandbox {
     /// Returns the total time in which at least one of the finished requests was under way. Blocks
     /// while another thread waits for a response.
     pub fn busy_time(&self) -> Duration {
-        self.receiving.lock().total
+        self.busy_time.lock().total
     }
 
     /// Sends the concatenation of `parts` as one request, and returns the result of the sandboxed
@@ -229,6 +232,9 @@ impl Sandbox {
         shared: &[&[u8]],
     ) -> Result<Result<Vec<u8>, E>, SandboxError> {
         let mut memory = self.sending.lock();
+        let number = memory.next_number();
+        // The previous request in the same slot must have ended.
+        self.await_ended((number + 1).saturating_sub(SLOTS));
         if !self.is_running() {
             return Err(SandboxError::Gone);
         }
@@ -236,19 +242,28 @@ impl Sandbox {
         // Start the clock first, because the process that the request wakes may take this core.
         let started = Instant::now();
         let sent = send(&mut self.watched_socket(), parts);
-        let mut busy_time = self.receiving.lock();
         drop(memory);
+
+        self.await_ended(number);
         // Read without a buffer, because a buffer could consume bytes of the next response.
         let response = sent.and_then(|()| receive_response(&mut self.watched_socket()));
-        busy_time.add(started, Instant::now());
-        response.map_err(|error| {
+        self.busy_time.lock().add(started, Instant::now());
+        let result = response.map_err(|error| {
             let had_failed = self.has_failed.swap(true, Ordering::SeqCst);
             if had_failed {
                 // The process died during an earlier request, so this request is not the cause.
                 return SandboxError::Gone;
             }
             self.kill_and_diagnose(&error)
-        })
+        });
+        *self.ended.lock() += 1;
+        self.has_ended.notify_all();
+        result
+    }
+
+    /// Blocks until `count` requests have ended.
+    fn await_ended(&self, count: usize) {
+        self.has_ended.wait_while(&mut self.ended.lock(), |ended| *ended < count);
     }
 
     fn watched_socket(&self) -> WatchedSocket<'_> {

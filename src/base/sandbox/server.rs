@@ -98,7 +98,7 @@ impl Server {
         }
     }
 
-    /// Like [`Server::serve`], but works on a request while the previous request is still being
+    /// Like [`Server::serve`], but works on a request while earlier requests are still being
     /// served. Responses are sent in the order of their requests.
     ///
     /// # Errors

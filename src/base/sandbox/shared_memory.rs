@@ -12,8 +12,9 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};
 
 /// Number of slots in the shared memory, each of which holds the data of one request. Consecutive
-/// requests use the slots in turn.
-pub const SLOTS: usize = 2;
+/// requests use the slots in turn. Two are too few for a fast GPU, which computes a batch in less
+/// time than the next one needs to be copied, uploaded and decoded.
+pub const SLOTS: usize = 3;
 /// A larger request is copied by several threads. One thread would take as long for a batch as a
 /// fast GPU takes to compute it.
 const BYTES_PER_THREAD: usize = 8 << 20;
@@ -65,6 +66,11 @@ impl SharedMemory {
     fn locate_slot(&self, number: usize) -> (usize, usize) {
         let size = self.length / SLOTS;
         (number % SLOTS * size, size)
+    }
+
+    /// Returns the number of the next request, counted from 0. Only for the parent.
+    pub(super) fn next_number(&self) -> usize {
+        self.written
     }
 
     /// Copies `parts` to the start of the next request's slot. Only for the parent.

@@ -178,13 +178,12 @@ pub fn decode(file: Vec<u8>, spec: &DecodeSpec) -> Decoded {
     decode_all([|| Ok(file)], spec).remove(0).flatten()
 }
 
-/// Decodes `views` that were left encoded for a GPU, as the CPU would have decoded them for `input`.
+/// Decodes `views` that were left encoded for a GPU, and prepares them for `input`.
 pub(crate) fn finish(
     views: &[Arc<View>],
-    input: &InputSpec,
+    input: InputSpec,
 ) -> Vec<Result<Arc<View>, InputFailure>> {
-    // Only half precision leaves files encoded, and it allows the reduced scale.
-    let spec = InputSpec { prefers_reduced_scale: true, ..input.clone() }.into();
+    let spec = input.into();
     let files = views.iter().cloned().map(|view| move || Ok(view.image.bytes.to_vec()));
     let view_of = |prepared: Prepared| prepared.view.expect("the spec has one view");
     decode_all(files, &spec).into_iter().map(|result| result.flatten().map(view_of)).collect()

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
+use dlc_image::InputSpec;
 use dlc_model::postprocess::StopSignal;
 use dlc_os::compute_threads;
 use dlc_types::failure::{Failure, Fault};
@@ -25,6 +26,8 @@ use crate::warning::Warning;
 /// The number of batches in flight per model subprocess. The subprocess computes one batch while
 /// this process postprocesses the previous batch and sends the next.
 const BATCHES_PER_RUNNER: usize = 2;
+/// A GPU's subprocess also uploads and decodes batches while it computes one.
+const BATCHES_PER_GPU: usize = dlc_sandbox::SLOTS;
 
 /// One attempt to run a model over a set of images. One thread [runs](Pass::run) the pass while
 /// other threads push decoded images into its queue, `feed`.
@@ -168,11 +171,13 @@ impl Pass {
             }
         };
         let batches = self.image_count.div_ceil(self.feed.batch_size());
+        let placement = self.model.placement();
+        let in_flight = if placement.is_on_gpu { BATCHES_PER_GPU } else { BATCHES_PER_RUNNER };
         let threads = match self.spec.output.tiling {
             // The tiles of one image keep all runners busy, and two such images may not fit into
             // memory.
             Some(_) => 1,
-            None => batches.min(BATCHES_PER_RUNNER * self.model.placement().runners),
+            None => batches.min(in_flight * placement.runners),
         };
         std::thread::scope(|scope| {
             for _ in 1..threads {
@@ -332,7 +337,9 @@ impl Pass {
     fn finish_decoding(&self, batch: &mut Batch, result: &mut PassResult) {
         let encoded = Batch::from_iter(batch.extract_if(.., |(_, image)| image.is_encoded()));
         let views = Vec::from_iter(encoded.iter().flat_map(|(_, image)| image.view.clone()));
-        let decoded = decoder::finish(&views, &self.model.manifest.input);
+        // Only half precision leaves files encoded, and it allows the reduced scale.
+        let input = InputSpec { prefers_reduced_scale: true, ..self.model.manifest.input.clone() };
+        let decoded = decoder::finish(&views, input);
         for ((index, image), view) in encoded.into_iter().zip(decoded) {
             match view {
                 Ok(view) => batch.push((index, Prepared { view: Some(view), ..image })),

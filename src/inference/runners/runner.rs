@@ -110,7 +110,7 @@ enum Response {
     Time,
 }
 
-/// The handle to a runner. Two requests can be under way at once.
+/// The handle to a runner. Several requests can be under way at once.
 pub(crate) struct Runner {
     sandbox: Sandbox,
     pub(crate) readiness: Readiness,

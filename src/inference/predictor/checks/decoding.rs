@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use dlc_image::View;
+use dlc_image::{InputSpec, View};
 use dlc_model::backend::{Backend, Execution};
 use dlc_model::compare::Mismatch;
 use dlc_types::model::precision::Arithmetic;
@@ -133,7 +133,9 @@ impl CheckedModel<'_> {
         let CheckedModel { model, spec, context } = *self;
         let encoded = views.iter().filter(|view| view.image.is_encoded());
         let encoded = Vec::from_iter(encoded.take(sample.missing()).cloned());
-        let decoded = decoder::finish(&encoded, &model.manifest.input);
+        // The GPU decodes at full scale.
+        let input = InputSpec { prefers_reduced_scale: false, ..model.manifest.input.clone() };
+        let decoded = decoder::finish(&encoded, input);
         let pairs =
             encoded.into_iter().zip(decoded).filter_map(|(file, view)| Some((file, view.ok()?)));
         let (encoded, decoded): (Vec<_>, Vec<_>) = pairs.unzip();

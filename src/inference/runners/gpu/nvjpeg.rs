@@ -12,12 +12,14 @@ const BACKEND_HARDWARE: c_int = 3;
 /// Interpolates the chroma, as libjpeg does.
 const UPSAMPLING_WITH_INTERPOLATION: c_uint = 1 << 5;
 const OUTPUT_INTERLEAVED_RGB: c_int = 5;
+const SUBSAMPLING_NONE: c_int = 0;
 const STATUS_ARCH_MISMATCH: c_int = 7;
 
 type Handle = *mut c_void;
 type Create = unsafe extern "C" fn(c_int, *mut c_void, *mut c_void, c_uint, *mut Handle) -> c_int;
 type CreateState = unsafe extern "C" fn(Handle, *mut Handle) -> c_int;
 type Initialize = unsafe extern "C" fn(Handle, Handle, c_int, c_int, c_int) -> c_int;
+type Preallocate = unsafe extern "C" fn(Handle, Handle, c_int, c_int, c_int, c_int, c_int) -> c_int;
 type Decode = unsafe extern "C" fn(
     Handle,
     Handle,
@@ -68,6 +70,11 @@ impl Nvjpeg {
             let flags = UPSAMPLING_WITH_INTERPOLATION;
             check(create(BACKEND_HARDWARE, null_mut(), null_mut(), flags, &mut handle))?;
             check(create_state(handle, &mut state))?;
+            // Any size switches on the decoder's memory pool, as in nvImageCodec. A GPU that
+            // refuses this decodes all the same.
+            let preallocate =
+                library.get::<Preallocate>("nvjpegDecodeBatchedPreAllocate").map_err(missing)?;
+            preallocate(handle, state, 1, 1, 1, SUBSAMPLING_NONE, OUTPUT_INTERLEAVED_RGB);
             let initialize = *library.get("nvjpegDecodeBatchedInitialize").map_err(missing)?;
             let decode = *library.get("nvjpegDecodeBatched").map_err(missing)?;
             Ok(Nvjpeg { handle, state, initialize, decode })

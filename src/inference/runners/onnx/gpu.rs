@@ -141,6 +141,7 @@ impl GpuModel {
         let uploaded;
         let on_host;
         let pixels = if let Some(uploader) = &self.uploader {
+            let _limit = TimeLimit::of_wall_clock(self.time_limit)?;
             let fill = |levels: &mut [u8]| self.signature.write_levels(images, levels);
             uploaded = uploader.upload(images, self.signature.shape(images, size), fill)?;
             &*uploaded.tensor

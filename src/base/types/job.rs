@@ -10,7 +10,7 @@ use crate::migrations::IsMigratedV2;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::stored::{converted, since};
-use crate::model::precision::{DefaultScale, Precision};
+use crate::model::precision::DefaultScale;
 use crate::model::{FileRef, ModelKey, ModelRecord, OutputKind};
 use crate::parts::PartsSpec;
 use crate::source::kept::{KeptColumn, KeptType};

@@ -101,6 +101,15 @@ def test_the_command_needs_a_threshold_and_a_current_table_and_shows_its_groups(
     assert "--prune" in run("duplicates table/ -o rows.csv --threshold 0.999", 1)
 
 
+@pytest.mark.parametrize("table", ["table/", "table.parquet"])
+def test_a_symbolic_link_is_not_kept_instead_of_its_target(table: str) -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    run(f"infer {EMBEDDER} photos -o {table}")
+    run(f"duplicates {table} -o rows.parquet --threshold 0.999")
+    kept = [row["file"] for row in pq.read_table("rows.parquet").to_pylist() if row["keep"]]
+    assert kept == ["00.png", "01.png", "02.png"]
+
+
 def test_an_image_that_a_list_repeats_is_no_duplicate_of_itself() -> None:
     Path("list.txt").write_text("photos/00.png\nphotos/01.png\nphotos/00.png\n")
     run(f"infer {EMBEDDER} list.txt -o table/")

@@ -25,6 +25,12 @@ pub enum ImageError {
          to the full range, or convert it to 8 bits"
     )]
     UnusedBits,
+    /// All pixels have one color, and the model's preprocessing drops their differing opacities.
+    #[error(
+        "the picture is only in the alpha channel, which this model drops, so it would see one \
+         color: put the image on a background"
+    )]
+    OnlyAlpha,
     /// A TIFF file has pictures that would get no row.
     #[error(
         "the TIFF file has several pages: split it into one file per page, as `tiffsplit` does"
@@ -114,6 +120,7 @@ impl ImageError {
             // The libraries report a failed allocation only in their text.
             ImageError::Corrupt { reason, .. } => !reason.to_lowercase().contains("memory"),
             ImageError::Heif
+            | ImageError::OnlyAlpha
             | ImageError::NoDecoder(_)
             | ImageError::TooLarge { .. }
             | ImageError::TensorTooLarge { .. }

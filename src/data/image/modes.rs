@@ -106,6 +106,26 @@ impl Treatment {
         }
     }
 
+    /// Returns whether this treatment would make a flat color of a drawing that is only in the
+    /// alpha channel of `image`.
+    pub(crate) fn erases(self, image: &DynamicImage) -> bool {
+        if !image.color().has_alpha() {
+            return false;
+        }
+        let channels = usize::from(image.color().channel_count());
+        let mut pixels = image.as_bytes().chunks_exact(channels);
+        let Some([color @ .., alpha]) = pixels.clone().next() else { return false };
+        let drops_alpha = match self {
+            Treatment::Convert => true,
+            // Transparent pixels become black, so any other color stays visible.
+            Treatment::ResizeFirst => color.iter().all(|level| *level == 0),
+            Treatment::Background(_) => false,
+        };
+        drops_alpha
+            && pixels.clone().all(|pixel| pixel.starts_with(color))
+            && pixels.any(|pixel| pixel.last() != Some(alpha))
+    }
+
     /// Applies the part of this treatment that precedes the resize. The result has 1, 3 or 4
     /// channels.
     pub(crate) fn apply(self, image: DynamicImage) -> DynamicImage {

@@ -72,6 +72,10 @@ impl DecodedImage {
     ) -> Result<View, ImageError> {
         let plan = Plan::checked(input, geometry.size())?;
         let treatment = input.modes.treatment(self.mode);
+        // A tile of a good image may well have one color.
+        if self.mode != Mode::Opaque && geometry == self.geometry() && treatment.erases(&image) {
+            return Err(ImageError::OnlyAlpha);
+        }
         // Transparency and palettes affect the resize only if the model converts to RGB afterwards.
         let resized_mode =
             if treatment == Treatment::ResizeFirst { self.mode } else { Mode::Opaque };

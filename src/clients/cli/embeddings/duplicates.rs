@@ -93,7 +93,10 @@ impl DuplicatesArguments {
         let found = duplicates::find(vectors.matrix(), scope, threshold);
         let remarks = Vec::from_iter(found.recall.map(describe_recall));
         remarks.iter().for_each(|remark| notice(remark));
-        let groups = Groups::new(&vectors.files, own_rows, found);
+        let images = open_dataset(&table);
+        let store = images.as_ref().map(|images| images.source().store());
+        let directory = store.filter(|store| !store.is_remote()).map(|store| store.path());
+        let groups = Groups::new(&vectors.files, own_rows, directory, found);
         let members = || groups.members.iter().flatten().copied();
         check_files(&table, &vectors, members().filter(|row| *row < own_rows))?;
         if let Some(other) = &other {
@@ -146,6 +149,12 @@ impl DuplicatesArguments {
     }
 }
 
+/// Opens the dataset that has all images of `table`, if there is one and it is readable.
+fn open_dataset(table: &EmbeddingTable) -> Option<DatasetImages> {
+    let name = table.job.lasting_dataset().filter(|_| !table.job.is_appending)?;
+    DatasetImages::open(name, None).ok()
+}
+
 /// Refuses `table` if its dataset is a directory in which one of the `rows` has lost its file.
 /// Whoever deletes by the column `keep` might otherwise delete the last copy of a picture.
 fn check_files(
@@ -153,10 +162,7 @@ fn check_files(
     vectors: &Vectors,
     rows: impl Iterator<Item = usize>,
 ) -> Result<(), DuplicatesError> {
-    let dataset = table.job.lasting_dataset().filter(|_| !table.job.is_appending);
-    let Some(Ok(images)) = dataset.map(|name| DatasetImages::open(name, None)) else {
-        return Ok(());
-    };
+    let Some(images) = open_dataset(table) else { return Ok(()) };
     let mut paths = Vec::new();
     let mut recorded = Vec::new();
     for row in rows {

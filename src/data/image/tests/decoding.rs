@@ -345,6 +345,34 @@ fn tiff_of(pages: &[(u32, u32)], sample: u16, max_sample_value: Option<u16>) -> 
 }
 
 #[test]
+fn a_drawing_in_the_alpha_channel_is_never_seen_as_one_color() {
+    let error_of = |pixels: [[u8; 4]; 2], is_gray: bool, modes: Modes| {
+        let colors = image::RgbaImage::from_fn(2, 2, |x, _| pixels[x as usize].into());
+        let mut image = image::DynamicImage::from(colors);
+        if is_gray {
+            image = image.into_luma_alpha8().into();
+        }
+        let mut file = std::io::Cursor::new(Vec::new());
+        image.write_to(&mut file, image::ImageFormat::Png).unwrap();
+        crate::prepare(file.get_ref(), &InputSpec { modes, ..cropped(3, 2, 2, 2) }).err()
+    };
+    let black = [[0, 0, 0, 0], [0, 0, 0, 255]];
+    let red = [[200, 0, 0, 0], [200, 0, 0, 255]];
+    for is_gray in [false, true] {
+        for drawing in [black, red] {
+            assert_eq!(error_of(drawing, is_gray, Modes::default()), Some(ImageError::OnlyAlpha));
+            assert_eq!(error_of(drawing, is_gray, Modes::ON_WHITE), None);
+        }
+        for visible in [[[9, 9, 9, 128]; 2], [black[0], red[1]]] {
+            assert_eq!(error_of(visible, is_gray, Modes::default()), None);
+        }
+    }
+    let resize_first = Modes { rgba: Treatment::ResizeFirst, ..Modes::default() };
+    assert_eq!(error_of(black, false, resize_first), Some(ImageError::OnlyAlpha));
+    assert_eq!(error_of(red, false, resize_first), None);
+}
+
+#[test]
 fn a_sixteen_bit_image_is_black_only_if_its_file_says_so() {
     let png_of = |sample: u16, bits: Option<u8>| {
         let mut file = Vec::new();

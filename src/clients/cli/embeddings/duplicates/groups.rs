@@ -1,6 +1,7 @@
 //! Numbers the groups of duplicates, and chooses the image to keep of each.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use dlc_evaluation::duplicates::{Duplicates, Nearest};
 use dlc_types::source::patterns::compare_natural;
@@ -10,7 +11,8 @@ pub(super) struct Groups<'a> {
     pub(super) files: &'a [String],
     pub(super) own_rows: usize,
     /// The rows of each group, with the one to keep first. That is a row of `--against` if there is
-    /// any, and the shortest name, because a copy's name usually has a suffix.
+    /// any, and no symbolic link, which would dangle without its target. Of the others it is the
+    /// shortest name, because a copy's name usually has a suffix.
     pub(super) members: Vec<Vec<usize>>,
     /// The position in `members` of each row's group.
     pub(super) numbers: Vec<Option<usize>>,
@@ -18,14 +20,25 @@ pub(super) struct Groups<'a> {
 }
 
 impl<'a> Groups<'a> {
-    pub(super) fn new(files: &'a [String], own_rows: usize, found: Duplicates) -> Groups<'a> {
+    /// `directory` has the files of the table's own rows, if they are on this machine.
+    pub(super) fn new(
+        files: &'a [String],
+        own_rows: usize,
+        directory: Option<&Path>,
+        found: Duplicates,
+    ) -> Groups<'a> {
+        let is_link = |row: usize| {
+            row < own_rows && directory.is_some_and(|root| root.join(&files[row]).is_symlink())
+        };
         let mut by_root: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
         for (row, root) in found.groups.iter().enumerate() {
             root.iter().for_each(|root| by_root.entry(*root).or_default().push(row));
         }
         let mut members = Vec::from_iter(by_root.into_values());
         for rows in &mut members {
-            rows.sort_by_key(|row| (*row < own_rows, files[*row].len(), &files[*row]));
+            rows.sort_by_cached_key(|&row| {
+                (row < own_rows, is_link(row), files[row].len(), &files[row])
+            });
         }
         // The numbers must not depend on the order of the parts.
         members.sort_by(|a, b| compare_natural(files[a[0]].as_bytes(), files[b[0]].as_bytes()));

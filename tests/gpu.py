@@ -1,16 +1,13 @@
 """`make gpu-test`: runs models on a GPU in both precisions, and checks their rows.
 
 Usage: gpu.py DEVICE IMAGES MODEL..., with the variable DLC_BIN. A model of transformers is compared
-with transformers on the CPU, and an ONNX file with dlc on the CPU. So are the rows of JPEG files
-that the GPU decodes.
+with transformers on the CPU, and an ONNX file with dlc on the CPU.
 """
 
 from __future__ import annotations
 
-import io
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -21,12 +18,9 @@ from typing import Any
 import numpy
 import onnx
 import pyarrow.parquet
-from PIL import ExifTags, Image, ImageOps
+from PIL import Image, ImageOps
 
 IMAGES_MAX = 300
-SOME_ERROR_ROWS = 3
-# The CPU decodes the first files of a job, until the GPU has had to wait.
-LEADING_FILES = 5_000
 # The limits of bin/docs/how-to/precision.md.
 COSINE_MIN = 0.999
 PROBABILITY_DIFFERENCE_MAX = {"full": 0.02, "half": 0.03}
@@ -43,16 +37,13 @@ class Run:
     messages: str
 
 
-def infer(model: str, images: Path, device: str, *options: str, cores: int | None = None) -> Run:
+def infer(model: str, images: Path, device: str, *options: str) -> Run:
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory) / "rows.parquet"
         command = [f"{os.environ['DLC_BIN']}/dlc", "--node", "private", "--json", "infer", model]
         command += [str(images), "--device", device, "--out", str(out), "--verbose", *options]
-        allowed = ",".join(map(str, sorted(os.sched_getaffinity(0))[:cores]))
-        result = subprocess.run(
-            ["taskset", "-c", allowed, *command], capture_output=True, text=True
-        )
-        if result.returncode not in (0, SOME_ERROR_ROWS):
+        result = subprocess.run(command, capture_output=True, text=True)
+        if result.returncode:
             sys.exit(f"error: {model} has failed on {device}:\n{result.stderr}")
         rows = pyarrow.parquet.read_table(out).sort_by("file").to_pylist()
     summary = json.loads(result.stdout.splitlines()[-1])
@@ -126,6 +117,8 @@ def check_model(model: str, images: Path, device: str) -> bool:
             details = f"the worst cosine is {worst:.6f}"
         # A node that falls back gives right rows too, but then the GPU has not been tested.
         has_fallen_back = "because" in run.reasons or run.arithmetic != ARITHMETIC[precision]
+        # On an H200, a convolutional model is as fast in TF32 as in float16.
+        has_fallen_back &= "float16 is not clearly faster" not in run.reasons
         details += f" on {len(pairs)} images in {run.arithmetic} {run.reasons}"
         is_right &= report(f"{model}, {precision}", agrees and not has_fallen_back, details)
     return is_right
@@ -177,74 +170,9 @@ def check_overflow(device: str) -> bool:
     return report("an overflow", is_right, f"the values are within {error:.2%} {run.reasons}")
 
 
-def encode(image: Image.Image, **options: Any) -> bytes:
-    file = io.BytesIO()
-    image.save(file, "JPEG", quality=90, **options)
-    return file.getvalue()
-
-
-def write_jpegs(images: Path, directory: Path) -> None:
-    """Saves photographs as each kind of JPEG, with the kind as the suffix of the name's stem."""
-    generator = numpy.random.default_rng(0)
-    originals = sorted(images.rglob("*.jpg"))[:IMAGES_MAX]
-    for number in range(LEADING_FILES):
-        shutil.copy(originals[number % len(originals)], directory / f"a{number:04}-leading.jpg")
-    for number, path in enumerate(originals):
-        image = Image.open(path).convert("RGB")
-        rotation = Image.Exif()
-        rotation[ExifTags.Base.Orientation] = 2 + number % 7
-        plain = encode(image, subsampling=number % 3)
-        at = int(generator.integers(len(plain) // 4, len(plain) - 600))
-        files = {
-            "plain": plain,
-            "gray": encode(image.convert("L")),
-            "rotated": encode(image, exif=rotation),
-            "restarts": encode(image, restart_marker_rows=1),
-            "progressive": encode(image, progressive=True),
-            "cmyk": encode(image.convert("CMYK")),
-            "truncated": plain[:at],
-            "damaged": plain[:at] + bytes(512) + plain[at + 512 :],
-        }
-        for kind, file in files.items():
-            # Damaged files come last, because they may end the GPU's share of the decoding.
-            prefix = "c" if kind == "damaged" else "b"
-            (directory / f"{prefix}{number:04}-{kind}.jpg").write_bytes(file)
-
-
-def check_decoding(model: str, images: Path) -> bool:
-    """Two cores cannot keep up, so the GPU decodes most files. `--full-decode` forbids that."""
-    with tempfile.TemporaryDirectory() as name:
-        write_jpegs(images, Path(name))
-        run = infer(model, Path(name), "cuda", "--precision", "half", cores=2)
-        on_cpu = infer(model, Path(name), "cuda", "--precision", "half", "--full-decode")
-    pairs = list(zip(run.rows, on_cpu.rows, strict=True))
-    damaged = [row for row, other in pairs if "damaged" in row["file"] and other["error"]]
-    overlooked = sum(not row["error"] for row in damaged)
-    others = [(row, other) for row, other in pairs if "damaged" not in row["file"]]
-    is_right = all(row["error"] == other["error"] for row, other in others)
-    results = [(row, other) for row, other in others if not (row["error"] or other["error"])]
-    if "label" in run.rows[0]:
-        worst = max(abs(row["confidence"] - other["confidence"]) for row, other in results)
-        is_right &= worst <= PROBABILITY_DIFFERENCE_MAX["half"]
-        details = f"probabilities are within {worst:.4f}"
-    else:
-        worst = min(cosine(row["embedding"], other["embedding"]) for row, other in results)
-        is_right &= worst >= COSINE_MIN
-        details = f"the worst cosine is {worst:.6f}"
-    verdicts = ["the GPU decodes", "has no JPEG decoder"]
-    if "label" in run.rows[0]:
-        # A classifier may be so sensitive to its pixels that it keeps those of the CPU.
-        verdicts.append("pixels change the rows")
-    is_right &= any(verdict in run.reasons for verdict in verdicts)
-    details += f"; {overlooked} of {len(damaged)} damaged files have a result {run.reasons}"
-    return report(f"{model}, JPEG files", is_right, details)
-
-
 def main() -> None:
     device, images, *models = sys.argv[1:]
     results = [check_model(model, Path(images).absolute(), device) for model in models]
-    if device.startswith("cuda"):
-        results += [check_decoding(model, Path(images).absolute()) for model in models]
     if not all([*results, check_overflow(device)]):
         sys.exit("error: some checks have failed")
 

@@ -5,11 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use image::codecs::jpeg::JpegEncoder;
 use serde_json::Value;
 use test_support::onnx::{columns, file, floats, graph, node, save_model, value};
 use test_support::simulated_gpu::SimulatedGpus;
-use test_support::{Cluster, Process, forge};
+use test_support::{Cluster, Process};
 
 use crate::job_page::says;
 use crate::restricted_hosts::without;
@@ -131,43 +130,6 @@ fn a_gpu_uses_float16_only_with_half_precision_and_only_if_that_is_faster() {
             gpus.attach(node, &dir.path().join(format!("{name}-libraries")));
         });
         assert!(half.stderr.contains(decision), "{}", half.stderr);
-    }
-}
-
-/// Replaces the images by JPEG files of several sizes and orientations, for the simulated decoder.
-fn write_jpegs(photos: &Path) {
-    const DISTINCT: u32 = 40;
-    fs::remove_dir_all(photos).unwrap();
-    fs::create_dir(photos).unwrap();
-    for number in 0..DISTINCT {
-        let pixel =
-            |x: u32, y: u32| image::Rgb([2 * x, 3 * y, 6 * number].map(|level| level as u8));
-        let mut file = Vec::new();
-        let image = image::RgbImage::from_fn(64 + number, 80, pixel);
-        image.write_with_encoder(JpegEncoder::new(&mut file)).unwrap();
-        let pixels = image::load_from_memory(&file).unwrap().into_bytes();
-        let exif = [b"Exif\0\0", &forge::exif(1 + number as u8 % 8)[..]].concat();
-        file.splice(2..2, forge::segment(0xe1, &exif));
-        file.extend([&pixels[..], &pixels.len().to_ne_bytes()].concat());
-        for copy in 0..100 {
-            fs::write(photos.join(format!("{copy}-{number}.jpg")), &file).unwrap();
-        }
-    }
-}
-
-#[test]
-fn files_that_a_gpu_decodes_get_the_rows_of_the_cpu() {
-    let dir = tempfile::tempdir().unwrap();
-    write_inputs(dir.path());
-    write_jpegs(&dir.path().join("photos"));
-    let on_cpu = run(dir.path(), "cpu", |_| {});
-    let on_gpu = run_in("half", dir.path(), "gpu", |node| {
-        SimulatedGpus::ONE.attach(node, &dir.path().join("libraries"));
-    });
-    assert!(on_gpu.stderr.contains("the GPU decodes the JPEG files"), "{}", on_gpu.stderr);
-    assert_eq!(on_gpu.embeddings.len(), on_cpu.embeddings.len());
-    for (actual, expected) in on_gpu.embeddings.iter().zip(&on_cpu.embeddings) {
-        assert!((actual - expected).abs() < 0.01, "{actual} is not {expected}");
     }
 }
 

@@ -1,6 +1,5 @@
-//! `rewrite FILE float32|float16|epilogues DIRECTORY` saves the graph that a GPU would get for an
-//! ONNX file, as `DIRECTORY/model.onnx` with its external data. `tests/models/rewrites.py` runs it
-//! on the CPU.
+//! `rewrite FILE float32|float16 DIRECTORY` saves the graph that a GPU would get for an ONNX file,
+//! as `DIRECTORY/model.onnx` with its external data. `tests/models/rewrites.py` runs it on the CPU.
 
 use std::fs;
 use std::path::Path;
@@ -13,10 +12,7 @@ fn main() -> anyhow::Result<()> {
     let (path, float_type, directory) = match &arguments[..] {
         [path, name, directory] if name == "float32" => (path, FloatType::Float32, directory),
         [path, name, directory] if name == "float16" => (path, FloatType::Float16, directory),
-        [path, name, directory] if name == "epilogues" => {
-            (path, FloatType::Float16WithEpilogues, directory)
-        }
-        _ => bail!("usage: rewrite FILE float32|float16|epilogues DIRECTORY"),
+        _ => bail!("usage: rewrite FILE float32|float16 DIRECTORY"),
     };
     let file = fs::read(path)?;
     let graph = rewrite(&file, float_type)?;

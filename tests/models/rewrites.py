@@ -19,11 +19,11 @@ from typing import Any
 import numpy
 import onnx
 import onnxruntime
-from onnx import TensorProto, helper, numpy_helper
+from onnx import TensorProto, numpy_helper
 
 ROOT = Path(__file__).resolve().parents[2]
 # The largest relative error of an output.
-ERROR_MAX = {"float32": 1e-4, "float16": 0.03, "epilogues": 0.03}
+ERROR_MAX = {"float32": 1e-4, "float16": 0.03}
 CLASSES = 10
 VARIABLE_SIDE = 224
 TIMM_MODELS = ["vit_tiny_patch16_224", "swin_tiny_patch4_window7_224", "efficientnet_b0"]
@@ -32,8 +32,6 @@ TIMM_MODELS = ["vit_tiny_patch16_224", "swin_tiny_patch4_window7_224", "efficien
 UNFUSED_ATTENTIONS = {"detr-resnet|swin|opset-14": 12, "table-transformer": 18, "siglip": 1}
 # Operators that would overflow or underflow in a normalization in float16.
 WIDE_OPERATORS = {"BatchNormalization", "InstanceNormalization", "Pow", "Sqrt", "ReduceL2"}
-# The graphs in which every activation of these kinds must become a part of an epilogue.
-FUSED_ACTIVATIONS = {"--resnet": "Relu", "dinov|vit-base": "Gelu", "openai": "Sigmoid"}
 FUSED_NORMALIZATIONS = {"LayerNormalization", "SkipLayerNormalization"}
 
 
@@ -97,33 +95,6 @@ def graphs(work: Path, is_selected: Any) -> Iterator[tuple[str, Path]]:
         yield "yolo11n", Path(detector.export(format="onnx", imgsz=320))
 
 
-def spell_out(node: Any) -> Iterator[Any]:
-    """Yields standard operators in place of dlc's own `Epilogue`, which only CUDA computes."""
-    settings = {entry.name: helper.get_attribute_value(entry) for entry in node.attribute}
-    total = f"{node.name}/sum"
-    yield helper.make_node("Sum", node.input, [total])
-    kind, options = [
-        ("Identity", {}),
-        ("Relu", {}),
-        ("Gelu", {}),
-        ("Gelu", {"approximate": "tanh"}),
-        ("QuickGelu", {"alpha": settings["slope"], "domain": "com.microsoft"}),
-    ][settings["activation"]]
-    yield helper.make_node(kind, [total], node.output, **options)
-
-
-def without_epilogues(path: Path) -> Path:
-    model = onnx.load(path, load_external_data=False)
-    nodes = []
-    for node in model.graph.node:
-        nodes.extend(spell_out(node) if node.op_type == "Epilogue" else [node])
-    model.graph.ClearField("node")
-    model.graph.node.extend(nodes)
-    standard = path.with_name("standard.onnx")
-    standard.write_bytes(model.SerializeToString())
-    return standard
-
-
 def run(path: Path) -> list[Any]:
     settings = onnxruntime.SessionOptions()
     settings.log_severity_level = 3
@@ -184,7 +155,7 @@ def check(name: str, original: Path, work: Path) -> Iterator[str]:
         with tempfile.TemporaryDirectory(dir=work) as directory:
             program = Path(os.environ["DLC_BIN"]) / "examples/rewrite"
             subprocess.run([program, original, float_type, directory], check=True)
-            actual = run(without_epilogues(Path(directory) / "model.onnx"))
+            actual = run(Path(directory) / "model.onnx")
             model = onnx.load(Path(directory) / "model.onnx", load_external_data=False)
         # Nearly tied candidates change places.
         is_ranked = "TopK" in kinds
@@ -193,8 +164,7 @@ def check(name: str, original: Path, work: Path) -> Iterator[str]:
         print(
             f"{name} in {float_type}: error {error:.1e}; fused {after['MultiHeadAttention']} of "
             f"{attentions} attentions, {after['SkipLayerNormalization']} of "
-            f"{kinds['LayerNormalization']} layer normalizations; {after['Epilogue']} epilogues, "
-            f"{after['Cast']} casts",
+            f"{kinds['LayerNormalization']} layer normalizations; {after['Cast']} casts",
             flush=True,
         )
         if not error <= error_max:
@@ -206,11 +176,8 @@ def check(name: str, original: Path, work: Path) -> Iterator[str]:
             yield f"only {after['SkipLayerNormalization']} residual connections are fused"
         if after["BatchNormalization"]:
             yield f"{after['BatchNormalization']} batch normalizations are not folded"
-        if float_type != "float32":
+        if float_type == "float16":
             yield from check_types(model)
-        for names, kind in FUSED_ACTIVATIONS.items():
-            if float_type == "epilogues" and re.search(names, name) and after[kind]:
-                yield f"{after[kind]} of the operators {kind} are not fused"
 
 
 def main() -> None:

@@ -74,7 +74,6 @@ int cuMemAlloc_v2(void **memory, size_t bytes) {
     return 0;
 }
 
-int cuMemFree_v2(void *memory) { return free(memory), 0; }
 int cuMemHostAlloc(void **memory, size_t bytes) { return cuMemAlloc_v2(memory, bytes); }
 
 int cuMemcpyHtoDAsync_v2(void *target, void *source, size_t bytes) {
@@ -83,8 +82,7 @@ int cuMemcpyHtoDAsync_v2(void *target, void *source, size_t bytes) {
 }
 
 int cuDevicePrimaryCtxRetain(void **context) { return *context = NULL, 0; }
-int cuDevicePrimaryCtxSetFlags_v2(void) { return 0; }
-int cuStreamCreateWithPriority(void **stream) { return *stream = NULL, 0; }
+int cuStreamCreate(void **stream) { return *stream = NULL, 0; }
 int cuCtxSetCurrent(void) { return 0; }
 int cuStreamSynchronize(void) { return 0; }
 

@@ -8,16 +8,13 @@ use std::process::Command;
 use crate::root;
 
 const ONNX_RUNTIME: &str = "libonnxruntime.so";
-const OTHER_LIBRARIES: [&str; 10] = [
+const OTHER_LIBRARIES: [&str; 7] = [
     "libcuda.so",
     "libcuda.so.1",
     "libcudart.so.13",
     "libcublas.so.13",
     "libcurand.so.10",
     "libcudnn.so.9",
-    "libnvjpeg.so.13",
-    "libnvrtc.so",
-    "libnvrtc.so.13",
     "libonnxruntime_providers_cuda.so",
 ];
 
@@ -64,17 +61,11 @@ impl SimulatedGpus {
         std::fs::create_dir_all(&libraries).expect("create the directory");
         let real = std::env::var_os("ONNXRUNTIME").expect(".cargo/config.toml sets ONNXRUNTIME");
         let real = PathBuf::from(real).join("lib").join(ONNX_RUNTIME);
-        let decoder = libraries.join("decoder.o");
-        let mut compiler = Command::new("c++");
-        compiler.args(["-O1", "-fno-exceptions", "-Wall", "-fPIC", "-c", "-o"]).arg(&decoder);
-        compiler.arg(root().join("tests/support/simulated_decoder.cpp"));
-        assert!(compiler.status().expect("`c++` is installed").success(), "{compiler:?}");
         let mut compiler = Command::new("cc");
         compiler.args(["-std=gnu17", "-Wall", "-shared", "-fPIC", "-o"]);
         compiler
             .arg(libraries.join(ONNX_RUNTIME))
-            .arg(root().join("tests/support/simulated_gpu.c"))
-            .arg(&decoder);
+            .arg(root().join("tests/support/simulated_gpu.c"));
         compiler.args([
             format!("-DREAL_LIBRARY={real:?}"),
             format!("-DGPUS={}", self.count),

@@ -13,7 +13,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd
 
 /// Number of slots in the shared memory, each of which holds the data of one request. Consecutive
 /// requests use the slots in turn. Two are too few for a fast GPU, which computes a batch in less
-/// time than the next one needs to be copied, uploaded and decoded.
+/// time than the next one needs to be copied and uploaded.
 pub const SLOTS: usize = 3;
 /// A larger request is copied by several threads. One thread would take as long for a batch as a
 /// fast GPU takes to compute it.

@@ -97,11 +97,6 @@ const ALLOWED_FOR_GPUS: &[c_long] = &[
     libc::SYS_readlinkat,
     #[cfg(target_arch = "x86_64")]
     libc::SYS_readlink,
-    // NVIDIA's decoding library starts threads, and looks for files, when it is first used.
-    libc::SYS_sched_get_priority_min,
-    libc::SYS_sched_get_priority_max,
-    #[cfg(target_arch = "x86_64")]
-    libc::SYS_access,
 ];
 
 /// The additional system calls that the Python exporter needs. Landlock does not check the calls

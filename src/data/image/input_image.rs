@@ -83,9 +83,6 @@ pub enum Samples {
     /// The values of an [`InputTensor`], in this machine's byte order. Checks of a model use this
     /// encoding to pass exact input values.
     Floats,
-    /// A [file](crate::leave_encoded) that a GPU decodes, and resizes to the size of the layout. Only
-    /// such a GPU's runner may get it.
-    Jpeg,
 }
 
 impl InputImage<'_> {
@@ -98,11 +95,6 @@ impl InputImage<'_> {
         };
         let layout = Layout::new(height, width, Samples::Pixels(3));
         InputImage { layout, bytes: (0..width * height).flat_map(pixel).collect() }
-    }
-
-    /// Returns whether the bytes are still those of a file.
-    pub fn is_encoded(&self) -> bool {
-        self.layout.samples == Samples::Jpeg
     }
 
     /// Returns the same image without copying its bytes.
@@ -221,7 +213,6 @@ impl Normalization {
             for (index, &plane) in self.planes.iter().enumerate() {
                 let start = values.len();
                 let Samples::Pixels(channels) = layout.samples else {
-                    assert_eq!(layout.samples, Samples::Floats, "a file has no pixels yet");
                     let floats = &bytes.as_chunks().0[index * layout.area()..][..layout.area()];
                     values.extend(
                         floats.iter().map(|value| of_value(&plane, f32::from_ne_bytes(*value))),

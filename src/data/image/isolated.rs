@@ -181,7 +181,7 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
     let size = (layout.width, layout.height);
     let image = match layout.samples {
         Samples::Pixels(channels) => from_pixels(channels, size, bytes.into()),
-        Samples::Floats | Samples::Jpeg => None,
+        Samples::Floats => None,
     };
     Ok(to_jpeg(image.ok_or(SandboxError::MalformedMessage)?, THUMBNAIL_QUALITY))
 }

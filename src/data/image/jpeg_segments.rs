@@ -8,7 +8,7 @@ use std::ops::Range;
 
 /// Maximum number of segments that [`pixel_count`] examines. That function must take constant time,
 /// because it is tried at many offsets of a camera raw file.
-pub(crate) const SEGMENTS_MAX: usize = 64;
+const SEGMENTS_MAX: usize = 64;
 /// Maximum number of bytes searched for the end of the fill bytes before a marker.
 const FILL_BYTES_MAX: usize = 64;
 
@@ -82,7 +82,7 @@ pub(crate) fn pixel_count(jpeg: &[u8]) -> Option<u64> {
 /// Iterates over the segments of a JPEG file, yielding each marker and the range of its payload.
 ///
 /// Callers should stop at the start-of-scan marker (0xDA), which entropy-coded data follows.
-pub(crate) fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
+fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usize>)> {
     let mut offset = 2;
     std::iter::from_fn(move || {
         // A marker may be preceded by 0xFF fill bytes.
@@ -99,24 +99,24 @@ pub(crate) fn jpeg_segments(jpeg: &[u8]) -> impl Iterator<Item = (u8, Range<usiz
 
 /// Returns the offset just past the end-of-image marker of the JPEG that `jpeg` starts with, or the
 /// length of the slice if there is no such marker.
+///
+/// Within entropy-coded data, 0xFF is followed only by 0x00 or a restart marker.
 pub(crate) fn jpeg_end(jpeg: &[u8]) -> usize {
     let mut offset = 2;
     while let Some(&[0xff, marker, high, low]) = jpeg.get(offset..offset + 4) {
         offset += 2 + usize::from(u16::from_be_bytes([high, low]));
         if marker == 0xda {
-            let Some(end) = scan_end(jpeg, offset) else { break };
-            offset = end;
+            let is_marker =
+                |pair: &[u8]| pair[0] == 0xff && !matches!(pair[1], 0 | 0xd0..=0xd7 | 0xff);
+            let rest = jpeg.get(offset..).unwrap_or_default();
+            let Some(length) = rest.windows(2).position(is_marker) else {
+                break;
+            };
+            offset += length;
             if jpeg[offset + 1] == 0xd9 {
                 return offset + 2;
             }
         }
     }
     jpeg.len()
-}
-
-/// Returns the offset of the marker that ends the entropy-coded data from `start` on. Within such
-/// data, 0xFF is followed only by 0x00 or a restart marker.
-pub(crate) fn scan_end(jpeg: &[u8], start: usize) -> Option<usize> {
-    let mut offsets = memchr::memchr_iter(0xff, jpeg.get(start..)?).map(|offset| start + offset);
-    offsets.find(|offset| !matches!(jpeg.get(offset + 1), None | Some(0 | 0xd0..=0xd7 | 0xff)))
 }

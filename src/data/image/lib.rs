@@ -10,8 +10,6 @@
 //! An [`InputSpec`] has the [`steps`] of a view. A [`Plan`] applies their arithmetic to the size of
 //! one image, and [`resample`] computes the pixels.
 //!
-//! [`leave_encoded`] leaves both steps to a GPU, which follows a [`ResizePlan`].
-//!
 //! Image files are untrusted. [`limits`] and [`inner_sizes`] check what a file declares, the
 //! [`meter`] checks what its decoder uses, and [`isolated`] runs the decoders in a sandbox. HEIC
 //! and AVIF files pass [`convert`] first, which always decodes them in a sandbox.
@@ -20,7 +18,6 @@
 //! `DECODER_VERSION` in `types/outcome.rs`. Exports are then verified again, and the next run of a
 //! table retries its undecodable images.
 
-mod baseline_jpeg;
 pub mod convert;
 mod decode;
 mod depth;
@@ -49,7 +46,6 @@ mod pixels;
 mod plan;
 mod raw;
 mod resample;
-mod resize_plan;
 mod steps;
 mod taps;
 mod tiff_directory;
@@ -58,7 +54,6 @@ mod view;
 
 use std::sync::Arc;
 
-pub use self::baseline_jpeg::{BaselineJpeg, leave_encoded};
 pub use self::decode::{Format, decode};
 pub use self::error::ImageError;
 pub use self::geometry::Geometry;
@@ -70,7 +65,6 @@ pub use self::modes::{Modes, Treatment};
 pub use self::permit::revoke_permits;
 pub use self::pixels::DecodedImage;
 pub use self::plan::Plan;
-pub use self::resize_plan::{AxisPass, ResizeBuffers, ResizePlan};
 pub use self::steps::{
     AxisOrder, Extent, Filter, Formula, Rounding, Scaling, Side, Step, Window, WindowEnd,
 };

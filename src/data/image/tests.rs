@@ -1,7 +1,6 @@
 //! The images and the helpers that the tests of decoding and of preprocessing share.
 
 mod decoding;
-mod gpu;
 mod preprocessing;
 
 use std::io::Cursor;

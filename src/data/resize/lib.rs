@@ -276,8 +276,8 @@ fn resample_height(pixels: &[u8], row_bytes: usize, rows: &[Vec<Tap>]) -> Vec<u8
     resampled
 }
 
-/// Returns the index of each tap, with its weight in the 22 binary places of Pillow's arithmetic.
-pub fn with_integer_weights(taps: &[Tap]) -> Vec<(usize, i32)> {
+/// Returns the index of each tap, with its weight in units of 1 / [`FIXED_POINT_ONE`].
+fn with_integer_weights(taps: &[Tap]) -> Vec<(usize, i32)> {
     taps.iter().map(|tap| (tap.index, (tap.weight * FIXED_POINT_ONE as f32) as i32)).collect()
 }
 

@@ -31,7 +31,7 @@ pub use self::error::OnnxError;
 pub use self::fingerprint::{Fingerprint, fingerprint};
 pub use self::prologue::{OwnNormalization, OwnResize, PixelRange, Prologue};
 use self::protobuf::{Value, encode_header, fields, get_string};
-pub use self::rewrite::{FloatType, RewrittenGraph, epilogues, rewrite};
+pub use self::rewrite::{FloatType, RewrittenGraph, rewrite};
 use self::schema::{
     attribute_proto, data_location, entry_proto, function_proto, graph_proto, model_proto,
     node_proto, sparse_tensor_proto, tensor_proto, training_proto,

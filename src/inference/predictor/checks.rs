@@ -13,11 +13,9 @@
 //! Float32 on a GPU also computes while its sample is incomplete, because the CPU would take too
 //! long. Until the job has a suitable image, it is checked on a generated one.
 //!
-//! Only the reference can blame an image: see [`fallback`]. A GPU that decodes JPEG files has
-//! a further check: see [`decoding`].
+//! Only the reference can blame an image: see [`fallback`].
 
 mod breaks;
-mod decoding;
 mod fallback;
 mod reference;
 mod sample;
@@ -35,7 +33,6 @@ use dlc_types::model::precision::{Arithmetic, ArithmeticChoice, Precision};
 use parking_lot::Mutex;
 
 use self::breaks::Breaks;
-use self::decoding::DecoderStanding;
 use self::sample::{SAMPLE_IMAGES, Sample};
 use crate::model::{LoadedModel, PassContext, RowSpec};
 
@@ -51,12 +48,8 @@ pub struct CandidateChecks {
     has_broken_runner: AtomicBool,
 }
 
-/// What a job knows about one model.
-struct Verdicts {
-    /// Best first.
-    candidates: Vec<Standing>,
-    decoder: DecoderStanding,
-}
+/// The candidates of one model, best first.
+struct Verdicts(Vec<Standing>);
 
 /// What a job knows about one candidate.
 struct Standing {
@@ -100,10 +93,6 @@ impl Verdict {
         }
     }
 
-    fn is_accepted(&self) -> bool {
-        matches!(self, Verdict::Accepted(_))
-    }
-
     fn is_rejected(&self) -> bool {
         matches!(self, Verdict::Rejected(_))
     }
@@ -116,13 +105,12 @@ impl Verdicts {
             verdict: Verdict::Sampling(Sample::new(*execution)),
             breaks: Breaks::default(),
         };
-        let candidates = candidates.iter().map(unchecked).collect();
-        Verdicts { candidates, decoder: DecoderStanding::default() }
+        Verdicts(candidates.iter().map(unchecked).collect())
     }
 
     /// Returns the execution that computes the next rows.
     fn current(&self) -> Execution {
-        for Standing { execution, verdict, .. } in &self.candidates {
+        for Standing { execution, verdict, .. } in &self.0 {
             match verdict {
                 Verdict::Accepted(_) => return *execution,
                 Verdict::Sampling(_) if !execution.is_half() => return *execution,
@@ -134,20 +122,22 @@ impl Verdicts {
 
     /// Returns a line for the user, unless the model runs as expected in float32.
     fn reason(&self) -> Option<String> {
-        let Standing { execution: best, verdict, .. } = self.candidates.first()?;
+        let Standing { execution: best, verdict, .. } = self.0.first()?;
         let cause = match verdict {
             Verdict::Accepted(line) if best.is_half() => return Some(line.clone()),
             Verdict::Accepted(_) | Verdict::Sampling(_) => return None,
             Verdict::Rejected(cause) => cause,
         };
         let current = self.current();
-        Some(match (best.processor, current.processor, &self.candidates.last()?.verdict) {
+        let mut reason = match (best.processor, current.processor, &self.0.last()?.verdict) {
             (Processor::Gpu, Processor::Cpu, Verdict::Rejected(last_cause)) => {
                 format!("using the CPU, because {last_cause}")
             }
             _ if best.is_half() => format!("using float32, because {cause}"),
             _ => format!("using {current} without TF32, because {cause}"),
-        })
+        };
+        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+        Some(reason.replace(char::is_control, " "))
     }
 }
 
@@ -160,11 +150,11 @@ impl CandidateChecks {
             if verdicts.current().is_half() {
                 arithmetic = verdicts.current().arithmetic;
             }
-            for mut reason in verdicts.reason().into_iter().chain(verdicts.decoder.reason()) {
-                reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-                let reason = reason.replace(char::is_control, " ");
-                let is_composite = model.manifest.is_composite();
-                reasons.push(if is_composite { format!("{name}: {reason}") } else { reason });
+            match verdicts.reason() {
+                Some(reason) if model.manifest.is_composite() => {
+                    reasons.push(format!("{name}: {reason}"));
+                }
+                reason => reasons.extend(reason),
             }
         }
         let has_matrix_units =

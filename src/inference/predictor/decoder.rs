@@ -81,11 +81,6 @@ impl Prepared {
         Some(extras::metadata_value((*size)?, *metadata.take()?))
     }
 
-    /// Returns whether the file was left for a GPU to decode.
-    pub(crate) fn is_encoded(&self) -> bool {
-        self.view.as_ref().is_some_and(|view| view.image.is_encoded())
-    }
-
     pub(crate) fn bytes(&self) -> usize {
         // Models with equal inputs share a view, which must count only once.
         let mut views = Vec::from_iter(self.view.iter().chain(&self.extra_views));
@@ -178,17 +173,6 @@ pub fn decode(file: Vec<u8>, spec: &DecodeSpec) -> Decoded {
     decode_all([|| Ok(file)], spec).remove(0).flatten()
 }
 
-/// Decodes `views` that were left encoded for a GPU, and prepares them for `input`.
-pub(crate) fn finish(
-    views: &[Arc<View>],
-    input: InputSpec,
-) -> Vec<Result<Arc<View>, InputFailure>> {
-    let spec = input.into();
-    let files = views.iter().cloned().map(|view| move || Ok(view.image.bytes.to_vec()));
-    let view_of = |prepared: Prepared| prepared.view.expect("the spec has one view");
-    decode_all(files, &spec).into_iter().map(|result| result.flatten().map(view_of)).collect()
-}
-
 /// Decodes all pixels of `files` in parallel.
 pub(crate) fn decode_fully(files: Vec<Vec<u8>>) -> Vec<Result<DecodedImage, InputFailure>> {
     run_all(files.into_iter().map(|file| {
@@ -274,13 +258,6 @@ fn prepare(file: Vec<u8>, spec: &DecodeSpec) -> Result<Prepared, DecodeError> {
     #[cfg(test)]
     crate::tests::loop_if_endless(&file);
     let started = Instant::now();
-    let file = match views::leave_encoded(file, spec) {
-        Ok(view) => {
-            let view = Some(view.into());
-            return Ok(Prepared { view, decoding: started.elapsed(), ..Prepared::default() });
-        }
-        Err(file) => file,
-    };
     let mut views = views::decode(&file, spec, is_isolated())?;
     let mut extra_values = ExtraValues::default();
     if spec.has_metadata {

@@ -54,14 +54,12 @@
 //! | A batch fails, but its runner passes the test image. | Each image runs again alone. One that fails again gets an error row. |
 //! | A runner dies, or fails on the test image. | No image is blamed. The model is loaded again, and the batch goes into [`Quarantine`]. |
 //! | A batch fails on a GPU or in 16 bits. | A safer execution computes it again: see [`checks`]. |
-//! | A batch fails whose JPEG files a GPU [decodes](gpu_share). | The CPU decodes them, and the batch runs again. |
 //! | A decoder kills this process. | The process that retries must call [`decoder::set_isolated`]. |
 
 mod checks;
 pub mod decoder;
 mod extra_values;
 mod feed;
-mod gpu_share;
 mod lookahead;
 mod model;
 mod pass;

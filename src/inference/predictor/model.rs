@@ -27,7 +27,6 @@ use dlc_types::outcome::Outcome;
 use self::bundle::LoadedExtra;
 use crate::checks::{CandidateChecks, CheckedModel};
 use crate::decoder::PANIC_MESSAGE;
-use crate::gpu_share::GpuShare;
 use crate::views::{DecodeSpec, ViewSpec};
 
 /// The maximum number of values in the output tensors of one batch, which is 128 MiB. The outputs
@@ -124,22 +123,13 @@ pub struct LoadedModel {
     pub(crate) extras: Vec<LoadedExtra>,
     /// The name of the model in error rows.
     pub(crate) name: String,
-    gpu_share: Arc<GpuShare>,
 }
 
 impl LoadedModel {
     /// Wraps the running subprocesses of a single model.
     pub fn new(backends: Backends, manifest: Manifest, precision: Precision) -> LoadedModel {
         let name = manifest.first_name().to_string();
-        LoadedModel {
-            backends,
-            precision,
-            manifest,
-            each_box: None,
-            extras: Vec::new(),
-            name,
-            gpu_share: Arc::default(),
-        }
+        LoadedModel { backends, precision, manifest, each_box: None, extras: Vec::new(), name }
     }
 
     /// Starts the subprocesses of a model, and of its models for `--each-box` and `--also`.
@@ -256,19 +246,7 @@ impl LoadedModel {
             views.push(view_spec(model, spec.output.is_full_decode));
         }
         let has_regions = is_tiled || self.each_box.is_some();
-        let gpu_share = self.gpu_share(decoding).cloned();
-        DecodeSpec { views: views.into(), is_tiled, has_regions, has_metadata, gpu_share }
-    }
-
-    /// Returns the share of the files that GPUs decode, unless the job needs the CPU's pixels, or
-    /// needs a file for more than one view.
-    pub(crate) fn gpu_share(&self, decoding: Decoding) -> Option<&Arc<GpuShare>> {
-        let has_one_view = self.each_box.is_none() && self.extras.is_empty();
-        let allows_other_pixels =
-            decoding.scale == DecodingScale::Default && !self.manifest.input.is_full_decode;
-        let can_decode = self.backends.candidates.first()?.execution.decodes_jpegs;
-        let may_decode = has_one_view && allows_other_pixels && !decoding.has_metadata;
-        (can_decode && may_decode).then_some(&self.gpu_share)
+        DecodeSpec { views: views.into(), is_tiled, has_regions, has_metadata }
     }
 
     /// Returns the postprocessor that turns this model's tensors into the rows of `spec`.

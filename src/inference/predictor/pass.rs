@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
-use dlc_image::InputSpec;
 use dlc_model::postprocess::StopSignal;
 use dlc_os::compute_threads;
 use dlc_types::failure::{Failure, Fault};
@@ -14,7 +13,7 @@ use dlc_types::metrics::stages::{Stage, StageTimes};
 use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
 use parking_lot::{Mutex, RwLock};
 
-use crate::checks::{CandidateChecks, CheckedModel};
+use crate::checks::CandidateChecks;
 use crate::decoder::{self, Prepared};
 use crate::extra_values::ExtraValues;
 use crate::feed::{Batch, Feed};
@@ -26,7 +25,7 @@ use crate::warning::Warning;
 /// The number of batches in flight per model subprocess. The subprocess computes one batch while
 /// this process postprocesses the previous batch and sends the next.
 const BATCHES_PER_RUNNER: usize = 2;
-/// A GPU's subprocess also uploads and decodes batches while it computes one.
+/// A GPU's subprocess also uploads batches while it computes one.
 const BATCHES_PER_GPU: usize = dlc_sandbox::SLOTS;
 
 /// One attempt to run a model over a set of images. One thread [runs](Pass::run) the pass while
@@ -159,7 +158,7 @@ impl Pass {
         let earlier_inference = self.model.busy_times();
         let result = Mutex::new(PassResult::default());
         let work = || {
-            while let Some(batch) = self.take_batch() {
+            while let Some(batch) = self.feed.take() {
                 // The feed is still drained, because its producer waits for room.
                 if self.stop.is_raised() || !result.lock().can_take_more(self.row_bytes_max) {
                     self.feed.abandon();
@@ -194,7 +193,7 @@ impl Pass {
         let mut result = result.into_inner();
         result.runner_failure = self.final_failure(result.runner_failure, &quarantine.lock());
         let remainder = self.feed.take_remainder();
-        result.failures.extend(remainder.failures);
+        result.failures = remainder.failures;
         result.times.open_time = remainder.open_time;
         result.times.concurrent_decoding = decoder::total_time().saturating_sub(earlier_decoding);
         for (now, earlier) in self.model.busy_times().into_iter().zip(earlier_inference) {
@@ -202,23 +201,6 @@ impl Pass {
         }
         result.times.is_on_gpu = self.checks.is_on_gpu(&self.model);
         result
-    }
-
-    /// Waits for the next batch, and lets that wait set the GPUs' share of the decoding.
-    fn take_batch(&self) -> Option<Batch> {
-        let started = Instant::now();
-        let batch = self.feed.take()?;
-        let wait = started.elapsed();
-        match self.model.gpu_share(self.spec.output.decoding()) {
-            Some(share) if self.checked_model().may_decode_on_gpu() => share.record_wait(wait),
-            Some(share) => share.reset(),
-            None => {}
-        }
-        Some(batch)
-    }
-
-    fn checked_model(&self) -> CheckedModel<'_> {
-        CheckedModel { model: &self.model, spec: &self.spec, context: self.context() }
     }
 
     /// Returns why a runner has broken during the pass, given the `failure` of its batches.
@@ -295,14 +277,6 @@ impl Pass {
     fn run_batch(&self, mut batch: Batch) -> PassResult {
         let mut result = PassResult::default();
         result.times.own_decoding = batch.iter().map(|(_, image)| image.decoding).sum();
-        if batch.iter().any(|(_, image)| image.is_encoded()) {
-            let views = Vec::from_iter(batch.iter().flat_map(|(_, image)| image.view.clone()));
-            if let Some(outcomes) = self.checked_model().run_encoded(&views) {
-                result.outcomes.extend(batch.iter().map(|(index, _)| *index).zip(outcomes));
-                return result;
-            }
-            self.finish_decoding(&mut batch, &mut result);
-        }
         if !self.spec.output.has_extra_columns() {
             self.run_first_model(batch, &mut result);
             return result;
@@ -331,21 +305,6 @@ impl Pass {
             image.extra_values = waiting.remove(index).expect("the image was in the batch");
         }
         result
-    }
-
-    /// Has the CPU decode the images of `batch` that were left encoded for a GPU.
-    fn finish_decoding(&self, batch: &mut Batch, result: &mut PassResult) {
-        let encoded = Batch::from_iter(batch.extract_if(.., |(_, image)| image.is_encoded()));
-        let views = Vec::from_iter(encoded.iter().flat_map(|(_, image)| image.view.clone()));
-        // Only half precision leaves files encoded, and it allows the reduced scale.
-        let input = InputSpec { prefers_reduced_scale: true, ..self.model.manifest.input.clone() };
-        let decoded = decoder::finish(&views, input);
-        for ((index, image), view) in encoded.into_iter().zip(decoded) {
-            match view {
-                Ok(view) => batch.push((index, Prepared { view: Some(view), ..image })),
-                Err(failure) => result.failures.push((index, failure)),
-            }
-        }
     }
 
     /// Returns the images of `batch` that all models of `--also` have accepted, with their results.
@@ -463,7 +422,6 @@ impl PassResult {
         if is_unexplained && batch.runner_failure.is_some() {
             self.runner_failure = batch.runner_failure;
         }
-        self.failures.extend(batch.failures);
         self.unfinished.extend(batch.unfinished);
         self.warnings.extend(batch.warnings);
         self.times.own_decoding += batch.times.own_decoding;

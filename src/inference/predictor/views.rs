@@ -8,8 +8,6 @@ use dlc_image::isolated::DecodeError;
 use dlc_image::{InputImage, InputSpec, View, isolated};
 use dlc_types::job::{Decoding, DecodingScale};
 
-use crate::gpu_share::GpuShare;
-
 /// Specifies how a job decodes and preprocesses each image file.
 #[derive(Clone)]
 pub struct DecodeSpec {
@@ -23,8 +21,6 @@ pub struct DecodeSpec {
     /// Whether tiles or boxes are cut from the image later. Until then only its file is kept, which
     /// is far smaller.
     pub(crate) has_regions: bool,
-    /// The share of the files that may stay encoded, if a GPU can decode for the only view.
-    pub(crate) gpu_share: Option<Arc<GpuShare>>,
 }
 
 impl DecodeSpec {
@@ -44,13 +40,7 @@ impl DecodeSpec {
 impl From<InputSpec> for DecodeSpec {
     fn from(input: InputSpec) -> DecodeSpec {
         let views = [ViewSpec { model: String::new(), input }].into();
-        DecodeSpec {
-            views,
-            is_tiled: false,
-            has_metadata: false,
-            has_regions: false,
-            gpu_share: None,
-        }
+        DecodeSpec { views, is_tiled: false, has_metadata: false, has_regions: false }
     }
 }
 
@@ -59,14 +49,6 @@ pub(crate) struct ViewSpec {
     /// The name of the model in error rows.
     pub(crate) model: String,
     pub(crate) input: InputSpec,
-}
-
-/// Returns a view that holds `file` itself, if it is a GPU's turn to decode and the file suits it.
-pub(crate) fn leave_encoded(file: Vec<u8>, spec: &DecodeSpec) -> Result<View, Vec<u8>> {
-    match &spec.gpu_share {
-        Some(share) if share.take_turn() => dlc_image::leave_encoded(file, &spec.views[0].input),
-        _ => Err(file),
-    }
 }
 
 /// Returns the image in `file`, resized and cropped for each model of `spec`. If `is_isolated`,

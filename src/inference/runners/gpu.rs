@@ -7,10 +7,6 @@
 //! | WebGPU | a Vulkan driver, and `webgpu/` of the GPU libraries | the one that Vulkan prefers |
 
 pub(crate) mod cuda;
-pub(crate) mod epilogue;
-mod jpeg_decoder;
-mod kernels;
-mod nvjpeg;
 pub(crate) mod upload;
 pub(crate) mod webgpu;
 

@@ -19,7 +19,6 @@ use dlc_sandbox::SandboxError;
 use dlc_types::model::precision::Precision;
 
 use crate::device::{DeviceError, Gpus};
-use crate::gpu::Provider;
 use crate::launcher::Launcher;
 use crate::planner::{self, Hardware, Proposal, Workload};
 use crate::runner_pool::RunnerPool;
@@ -63,10 +62,8 @@ impl ModelLoader {
         if let Some(Err(reason)) = gpus {
             warn_of_unused_gpu(&model.manifest, reason);
         }
-        let gpus = gpus.and_then(Result::ok);
         let hardware = Hardware {
-            gpu_multiprocessors: gpus.map(|gpus| gpus.multiprocessors),
-            has_cuda: gpus.is_some_and(|gpus| gpus.list[0].provider == Provider::Cuda),
+            gpu_multiprocessors: gpus.and_then(Result::ok).map(|gpus| gpus.multiprocessors),
             bfloat16: Bfloat16Support::of_this_machine(),
             forces_bfloat16: self.0.forces_bfloat16,
         };

@@ -88,9 +88,6 @@ pub(crate) fn enter(provider: Provider) -> io::Result<(Server, Result<Inventory,
 
 /// Runs the test model on `gpu`, whose driver must have [started](enter).
 pub(crate) fn open(gpu: Gpu) -> Result<OpenGpu, BackendError> {
-    if gpu.provider == Provider::Cuda {
-        cuda::sleep_while_waiting(gpu.index)?;
-    }
     let delegate = Some(Delegate::Gpu(gpu, GraphForm::Original, Arithmetic::Float32));
     let options = SessionOptions { delegate, ..SessionOptions::with_threads(1) };
     let session = onnx::start_session(TEST_MODEL, options).map_err(unusable)?;

@@ -4,7 +4,7 @@
 //! The planner only proposes. [`starter`](crate::starter) times a candidate, and the crate
 //! `dlc_predictor` checks its rows. The reference, float32 on the CPU, follows the last candidate.
 
-use dlc_model::backend::{Execution, GraphForm, Obstacle, Runtime};
+use dlc_model::backend::{Execution, GraphForm, Obstacle, Processor, Runtime};
 use dlc_model::manifest::Architecture;
 use dlc_os::processor::Bfloat16Support;
 use dlc_types::model::precision::{Arithmetic, Precision};
@@ -22,8 +22,6 @@ const WORK_PER_MULTIPROCESSOR: u64 = 1 << 46;
 pub(crate) struct Hardware {
     /// The number of multiprocessors of the smallest GPU. `None` if the model can use no GPU.
     pub(crate) gpu_multiprocessors: Option<u32>,
-    /// Whether CUDA drives those GPUs.
-    pub(crate) has_cuda: bool,
     pub(crate) bfloat16: Bfloat16Support,
     /// Whether `DLC_BFLOAT16=always` asks for bfloat16 even if it is slower.
     pub(crate) forces_bfloat16: bool,
@@ -44,17 +42,7 @@ pub(crate) type Proposal = (Execution, Option<Obstacle>);
 /// Lists the candidates, best first.
 pub(crate) fn plan(hardware: Hardware, workload: Workload, precision: Precision) -> Vec<Proposal> {
     match (hardware.gpu_multiprocessors, precision) {
-        (Some(multiprocessors), _) => {
-            let shared = Execution {
-                batch_size: Some(batch_size(multiprocessors, workload)),
-                // The pixels of a GPU's decoder differ slightly.
-                decodes_jpegs: precision == Precision::Half
-                    && hardware.has_cuda
-                    && workload.architecture == Architecture::Onnx,
-                ..Execution::GPU
-            };
-            plan_for_gpus(shared, workload, precision)
-        }
+        (Some(multiprocessors), _) => plan_for_gpus(multiprocessors, workload, precision),
         (None, Precision::Full) => Vec::new(),
         (None, Precision::Half) => {
             let execution = Execution { arithmetic: Arithmetic::Bfloat16, ..Execution::REFERENCE };
@@ -63,9 +51,11 @@ pub(crate) fn plan(hardware: Hardware, workload: Workload, precision: Precision)
     }
 }
 
-/// Varies the arithmetic and the graph of the `shared` execution.
-fn plan_for_gpus(shared: Execution, workload: Workload, precision: Precision) -> Vec<Proposal> {
-    let on_gpu = |arithmetic, graph| (Execution { arithmetic, graph, ..shared }, None);
+fn plan_for_gpus(multiprocessors: u32, workload: Workload, precision: Precision) -> Vec<Proposal> {
+    let batch_size = Some(batch_size(multiprocessors, workload));
+    let on_gpu = |arithmetic, graph| {
+        (Execution { processor: Processor::Gpu, arithmetic, graph, batch_size }, None)
+    };
     let graphs = match workload.architecture {
         Architecture::Onnx => &[GraphForm::Rewritten, GraphForm::Original][..],
         _ => &[GraphForm::Original],

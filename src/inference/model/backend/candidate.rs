@@ -38,8 +38,6 @@ pub struct Execution {
     pub graph: GraphForm,
     /// The largest batch on a GPU. `None` on the CPU, whose runner measures what suits its cache.
     pub batch_size: Option<usize>,
-    /// Whether the runners also take JPEG files, and decode them on their GPUs.
-    pub decodes_jpegs: bool,
 }
 
 impl Execution {
@@ -49,11 +47,7 @@ impl Execution {
         arithmetic: Arithmetic::Float32,
         graph: GraphForm::Original,
         batch_size: None,
-        decodes_jpegs: false,
     };
-
-    /// The plainest execution on a GPU, without its batch size.
-    pub const GPU: Execution = Execution { processor: Processor::Gpu, ..Execution::REFERENCE };
 
     /// Returns whether the numbers have 16 bits, which only `--precision half` allows.
     pub fn is_half(&self) -> bool {

@@ -66,15 +66,6 @@ pub enum GpuError {
          process may open /dev/nvidia*"
     )]
     CudaDriver(i32),
-    /// NVRTC has returned this `nvrtcResult` for one of dlc's kernels.
-    #[error("NVRTC cannot compile a kernel, and reports error {0}: reinstall the GPU libraries")]
-    Nvrtc(i32),
-    /// nvJPEG has returned this `nvjpegStatus_t`.
-    #[error("nvJPEG reports error {0}")]
-    Nvjpeg(i32),
-    /// The GPU cannot decode JPEG files.
-    #[error("this GPU has no JPEG decoder, or the driver lacks libnvcuvid")]
-    NoJpegDecoder,
     /// There are too few GPUs.
     #[error("GPU {index} does not exist, because {count} are visible")]
     NoSuchGpu {

@@ -7,12 +7,10 @@
 mod attention;
 mod biases;
 mod constant;
-pub mod epilogues;
 mod float16;
 mod graph;
 mod linear;
 mod operator;
-mod patches;
 mod residuals;
 mod scales;
 
@@ -28,8 +26,6 @@ pub enum FloatType {
     Float32,
     /// Float16, for the operators that are known to tolerate it.
     Float16,
-    /// Float16 with fused [`epilogues`], which only a session that has their operator can run.
-    Float16WithEpilogues,
 }
 
 /// An ONNX file whose large tensors are external data.
@@ -48,15 +44,11 @@ pub struct RewrittenGraph<'a> {
 /// Fails if the file is malformed.
 pub fn rewrite(file: &[u8], float_type: FloatType) -> Result<RewrittenGraph<'_>, OnnxError> {
     let mut graph = Graph::parse(file)?;
-    for step in [scales::fold, attention::fuse, biases::fold, residuals::fuse, patches::flatten] {
+    for step in [scales::fold, attention::fuse, biases::fold, residuals::fuse] {
         step(&mut graph);
         graph.prune();
     }
-    if float_type == FloatType::Float16WithEpilogues {
-        epilogues::fuse(&mut graph);
-        graph.prune();
-    }
-    if float_type != FloatType::Float32 {
+    if float_type == FloatType::Float16 {
         float16::convert(&mut graph);
         graph.prune();
     }

@@ -57,11 +57,7 @@ impl CheckedModel<'_> {
     }
 
     /// Runs one batch. Also returns for each image whether all its outputs are finite.
-    pub(super) fn run_once(
-        &self,
-        backend: &dyn Backend,
-        views: &[Arc<View>],
-    ) -> (Outcomes, Vec<bool>) {
+    fn run_once(&self, backend: &dyn Backend, views: &[Arc<View>]) -> (Outcomes, Vec<bool>) {
         let CheckedModel { model, spec, context } = *self;
         let mut is_finite = Vec::with_capacity(views.len());
         let outcomes = model.run_once(backend, views, spec, context, &mut |_, tensors| {
@@ -82,9 +78,7 @@ impl CheckedModel<'_> {
             Err(_) if self.context.stop.is_raised() => return Err(BatchError::stopped()),
             Err(_) if views.len() == 1 => {
                 if backend.has_exited() {
-                    self.with_verdicts(|verdicts| {
-                        verdicts.candidates[position].breaks.excuse(backend)
-                    });
+                    self.with_verdicts(|verdicts| verdicts.0[position].breaks.excuse(backend));
                 }
                 return self.run_on_reference(views);
             }
@@ -95,9 +89,7 @@ impl CheckedModel<'_> {
             }
             Err(error) => return self.handle_break(position, backend, views, error),
         };
-        self.with_verdicts(|verdicts| {
-            verdicts.candidates[position].breaks.record_rows(views.len())
-        });
+        self.with_verdicts(|verdicts| verdicts.0[position].breaks.record_rows(views.len()));
         for (index, view) in views.chunks(1).enumerate() {
             if outcomes[index].is_error() && !is_finite[index] {
                 outcomes[index] = self.run_on_reference(view)?.remove(0);
@@ -117,7 +109,7 @@ impl CheckedModel<'_> {
     ) -> Outcomes {
         let candidate = &self.model.backends.candidates[position];
         let is_rejected = self.with_verdicts(|verdicts| {
-            let Standing { verdict, breaks, .. } = &mut verdicts.candidates[position];
+            let Standing { verdict, breaks, .. } = &mut verdicts.0[position];
             if breaks.record(backend, &error) {
                 verdict.reject(self.failure_of(candidate, &error.failure.reason));
             }
@@ -160,7 +152,7 @@ impl CheckedModel<'_> {
             let execution = candidate.execution;
             let rejection = self.failure_of(candidate, reason);
             let cause = format!("{rejection} (earlier rows were computed in {execution})");
-            self.with_verdicts(|verdicts| verdicts.candidates[position].verdict.reject(cause));
+            self.with_verdicts(|verdicts| verdicts.0[position].verdict.reject(cause));
         }
         result
     }

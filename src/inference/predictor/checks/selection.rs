@@ -51,7 +51,7 @@ enum SampleError {
 }
 
 /// One runner of a backend, chosen by its index.
-pub(super) struct OneRunner<'a>(pub(super) &'a dyn Backend, pub(super) usize);
+struct OneRunner<'a>(&'a dyn Backend, usize);
 
 impl Backend for OneRunner<'_> {
     fn run(
@@ -84,7 +84,7 @@ impl CheckedModel<'_> {
         first: usize,
         progress: &mut Progress,
     ) -> Result<Option<usize>, BatchError> {
-        let candidates = self.model.backends.candidates.iter().zip(&mut verdicts.candidates);
+        let candidates = self.model.backends.candidates.iter().zip(&mut verdicts.0);
         for (position, (candidate, standing)) in candidates.enumerate().skip(first) {
             // A small job needs no further candidate, which would take seconds to start.
             if progress.pending().next().is_none() {

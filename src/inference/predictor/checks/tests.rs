@@ -1,7 +1,6 @@
 //! Tests of the choice among candidates, with fake runners whose outputs follow from the number
 //! of an image.
 
-mod decoding;
 mod gpu;
 
 use std::ops::Range;
@@ -10,7 +9,7 @@ use std::sync::atomic::AtomicUsize;
 
 use dlc_image::InputImage;
 use dlc_model::backend::{
-    Backend, BackendError, BackendLoader, Backends, GpuError, GraphForm, Obstacle, Placement,
+    Backend, BackendError, BackendLoader, Backends, GraphForm, Obstacle, Placement,
     StartedCandidate,
 };
 use dlc_model::manifest::Manifest;

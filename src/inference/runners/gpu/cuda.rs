@@ -21,8 +21,8 @@ const DRIVER: &str = "libcuda.so.1";
 const PROVIDER: &str = "libonnxruntime_providers_cuda.so";
 /// The libraries that the CUDA provider needs. They are checked in advance, because the provider
 /// would notice a missing cuDNN only at the first convolution.
-const DEPENDENCIES: [&str; 5] =
-    ["libcudart.so.13", "libcublas.so.13", "libcurand.so.10", "libcudnn.so.9", "libnvrtc.so.13"];
+const DEPENDENCIES: [&str; 4] =
+    ["libcudart.so.13", "libcublas.so.13", "libcurand.so.10", "libcudnn.so.9"];
 /// The CUDA version of the libraries, as the driver reports versions.
 const DRIVER_VERSION_MIN: u32 = 13_000;
 /// The compute capabilities for which the ONNX Runtime of `make gpu-libraries` has kernels. It has
@@ -73,33 +73,16 @@ pub(crate) fn list() -> Result<Inventory, BackendError> {
 }
 
 fn describe(index: i32) -> Result<GpuProperties, DriverError> {
-    let multiprocessors = attribute(index, Attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT)?;
+    let gpu = device::get(index)?;
+    // SAFETY: the driver has returned this device.
+    let attribute = |name| unsafe { device::get_attribute(gpu, name) };
+    let major = attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
+    let minor = attribute(Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
     Ok(GpuProperties {
-        name: device::get_name(device::get(index)?)?,
-        capability: Some(capability(index)?),
-        multiprocessors: multiprocessors as u32,
+        name: device::get_name(gpu)?,
+        capability: Some((major as u8, minor as u8)),
+        multiprocessors: attribute(Attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT)? as u32,
     })
-}
-
-/// Returns the major and the minor compute capability of a GPU.
-pub(super) fn capability(index: i32) -> Result<(u8, u8), DriverError> {
-    let major = attribute(index, Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
-    let minor = attribute(index, Attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
-    Ok((major as u8, minor as u8))
-}
-
-fn attribute(index: i32, name: Attribute) -> Result<i32, DriverError> {
-    // SAFETY: the driver has returned this device.
-    unsafe { device::get_attribute(device::get(index)?, name) }
-}
-
-/// Makes this process sleep while it waits for a GPU. By default, each waiting thread would spin on
-/// a core that could decode images.
-pub(crate) fn sleep_while_waiting(index: u8) -> Result<(), BackendError> {
-    let gpu = device::get(index.into()).map_err(error)?;
-    let flags = sys::CUctx_flags::CU_CTX_SCHED_BLOCKING_SYNC as u32;
-    // SAFETY: the driver has returned this device.
-    unsafe { sys::cuDevicePrimaryCtxSetFlags_v2(gpu, flags) }.result().map_err(error)
 }
 
 /// Makes the calling thread use the GPU with this `index`, and returns that GPU's primary context.

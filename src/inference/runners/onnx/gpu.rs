@@ -22,9 +22,7 @@ use super::batch_shape::BatchShape;
 use super::session::{Arena, Delegate, SessionOptions, count_operators, evaluate, start_detached};
 use super::signature::{Signature, discover_batching, keeps_images_apart};
 use super::{first_session_bytes, release_freed_memory, warm_up_time, while_releasing};
-use crate::error::ort_error;
 use crate::findings::Batching;
-use crate::gpu::epilogue::{self, CudaEpilogue};
 use crate::gpu::upload::Uploader;
 use crate::gpu::{Gpu, Provider};
 use crate::runner::{Images, Model, Operators, OutputBatch, Readiness, RunnerOptions};
@@ -77,7 +75,7 @@ impl GpuModel {
         signature.check_size(input, batch_size)?;
         let is_cuda = gpu.provider == Provider::Cuda;
         let uploader = (is_cuda && signature.takes_levels)
-            .then(|| Uploader::new(gpu.index, input, batch_size));
+            .then(|| Uploader::new(gpu.index, batch_size * input.len()));
         let engine = ThreadPoolBuilder::new().num_threads(1).thread_name(|_| "engine".into());
         let mut model = GpuModel {
             operators: count_operators(&session, GpuError::NoOperators.into())?,
@@ -143,10 +141,8 @@ impl GpuModel {
         let pixels = if let Some(uploader) = &self.uploader {
             let _limit = TimeLimit::of_wall_clock(self.time_limit)?;
             let fill = |levels: &mut [u8]| self.signature.write_levels(images, levels);
-            uploaded = uploader.upload(images, self.signature.shape(images, size), fill)?;
+            uploaded = uploader.upload(self.signature.shape(images, size), fill)?;
             &*uploaded.tensor
-        } else if images.iter().any(InputImage::is_encoded) {
-            return Err(GpuError::Unsupported("its input cannot be 8-bit pixels".into()).into());
         } else {
             on_host = self.signature.pixels(images, size)?;
             &on_host
@@ -196,35 +192,22 @@ fn start_session(
     RunnerOptions { input, normalization, execution, .. }: &RunnerOptions,
     gpu: Gpu,
 ) -> Result<Session, BackendError> {
-    let float_type = match (execution.arithmetic, gpu.provider) {
-        (Arithmetic::Float16, Provider::Cuda) => FloatType::Float16WithEpilogues,
-        (Arithmetic::Float16, Provider::WebGpu) => FloatType::Float16,
-        _ => FloatType::Float32,
-    };
-    let prepare_graph = || match execution.graph {
-        GraphForm::Original => Ok(RewrittenGraph {
-            file: onnx::detach_weights(file)?,
-            tensors: vec![(onnx::DETACHED_FILE.into(), file.into())],
-        }),
-        GraphForm::Rewritten => onnx::rewrite(file, float_type),
-    };
-    let compile_epilogue = || -> Result<_, BackendError> {
-        if float_type != FloatType::Float16WithEpilogues {
-            return Ok(None);
-        }
-        Ok(Some(CudaEpilogue::compile(gpu.index)?))
-    };
-    let (rewritten, epilogue) = rayon::join(prepare_graph, compile_epilogue);
-    let RewrittenGraph { file: mut detached, tensors } = rewritten?;
-    let operators = epilogue?.map(epilogue::domain).transpose().map_err(ort_error)?;
+    let RewrittenGraph { file: mut detached, tensors } =
+        match (execution.graph, execution.arithmetic) {
+            (GraphForm::Original, _) => RewrittenGraph {
+                file: onnx::detach_weights(file)?,
+                tensors: vec![(onnx::DETACHED_FILE.into(), file.into())],
+            },
+            (_, Arithmetic::Float16) => onnx::rewrite(file, FloatType::Float16)?,
+            (_, _) => onnx::rewrite(file, FloatType::Float32)?,
+        };
     // Move the normalization into the graph, so that the GPU gets bytes instead of floats.
     if let Some(affine) = normalization.affine() {
         detached = onnx::take_levels(&detached, graph, &affine)?;
     }
     let delegate = Some(Delegate::Gpu(gpu, execution.graph, execution.arithmetic));
     let files = Vec::from_iter(tensors.iter().map(|(name, data)| (name.as_str(), &data[..])));
-    let options = SessionOptions { delegate, ..SessionOptions::new(1, input) };
-    start_detached(&detached, &files, operators, options)
+    start_detached(&detached, &files, SessionOptions { delegate, ..SessionOptions::new(1, input) })
 }
 
 impl Model for GpuModel {

@@ -16,7 +16,6 @@ use dlc_model::tensor::{Elements, Tensor};
 use dlc_types::model::precision::Arithmetic;
 use half::f16;
 use ort::environment::Environment;
-use ort::operator::OperatorDomain;
 use ort::session::builder::SessionBuilder;
 use ort::session::{RunOptions, Session};
 use ort::value::{DynValue, Outlet, PrimitiveTensorElementType, TensorElementType, ValueType};
@@ -85,15 +84,13 @@ pub(crate) fn environment() -> Result<&'static Environment, BackendError> {
 }
 
 pub(crate) fn start_session(file: &[u8], options: SessionOptions) -> Result<Session, BackendError> {
-    start_detached(&detach_weights(file)?, &[(DETACHED_FILE, file)], None, options)
+    start_detached(&detach_weights(file)?, &[(DETACHED_FILE, file)], options)
 }
 
 /// Creates a session for `graph`, whose external data is in `files`. Each has a name and a content.
-/// The graph may use dlc's own `operators`.
 pub(super) fn start_detached(
     graph: &[u8],
     files: &[(&str, &[u8])],
-    operators: Option<OperatorDomain>,
     options: SessionOptions,
 ) -> Result<Session, BackendError> {
     let SessionOptions { threads, has_variable_size, delegate, packs_weights } = options;
@@ -116,9 +113,6 @@ pub(super) fn start_detached(
                 }
                 Delegate::OpenVino { streams } => openvino::attach(environment, builder, streams)?,
             };
-        }
-        if let Some(operators) = operators {
-            builder = builder.with_operators(operators)?;
         }
         lend_weights(&mut builder, files)?;
         builder.commit_from_memory(graph)

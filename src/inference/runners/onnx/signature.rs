@@ -179,12 +179,10 @@ impl Signature {
     }
 
     /// Fills `levels` with the 8-bit planes of `images`, and repeats them if there is room left.
-    /// Skips the images that are encoded.
     pub(super) fn write_levels(&self, images: &[InputImage], levels: &mut [u8]) {
         let image_bytes = self.channels * images[0].layout.area();
         let (originals, copies) = levels.split_at_mut(images.len() * image_bytes);
-        let places = originals.par_chunks_mut(image_bytes).zip(images);
-        places.filter(|(_, image)| !image.is_encoded()).for_each(|(planes, image)| {
+        originals.par_chunks_mut(image_bytes).zip(images).for_each(|(planes, image)| {
             planes.copy_from_slice(&self.normalization.levels(std::slice::from_ref(image)));
         });
         let copies = copies.par_chunks_mut(originals.len());

@@ -1,6 +1,5 @@
 //! Tests of the ONNX Runtime backend, on small handwritten graphs and against Python.
 
-mod epilogues;
 mod rewrites;
 
 use std::os::unix::fs::FileExt as _;

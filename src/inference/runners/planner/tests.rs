@@ -4,17 +4,12 @@ use dlc_types::model::precision::Precision::{Full, Half};
 
 use super::*;
 
-const AVX2: Hardware = Hardware {
-    gpu_multiprocessors: None,
-    has_cuda: false,
-    bfloat16: Bfloat16Support::None,
-    forces_bfloat16: false,
-};
+const AVX2: Hardware =
+    Hardware { gpu_multiprocessors: None, bfloat16: Bfloat16Support::None, forces_bfloat16: false };
 const AMX: Hardware = Hardware { bfloat16: Bfloat16Support::Matrix, ..AVX2 };
 const FORCED: Hardware = Hardware { forces_bfloat16: true, ..AVX2 };
-const H200: Hardware = Hardware { gpu_multiprocessors: Some(132), has_cuda: true, ..AMX };
-const T4: Hardware = Hardware { gpu_multiprocessors: Some(40), has_cuda: true, ..AVX2 };
-const WEBGPU: Hardware = Hardware { has_cuda: false, ..T4 };
+const H200: Hardware = Hardware { gpu_multiprocessors: Some(132), ..AMX };
+const T4: Hardware = Hardware { gpu_multiprocessors: Some(40), ..AVX2 };
 
 const fn onnx(megabytes: u64, side: usize) -> Workload {
     let weights_bytes = megabytes * 1_000_000;
@@ -54,21 +49,6 @@ fn the_candidates_follow_from_the_hardware_the_model_and_the_precision() {
     for (row, (hardware, workload, precision, expected)) in table.into_iter().enumerate() {
         let proposals = plan(hardware, workload, precision);
         assert_eq!(Vec::from_iter(proposals.iter().map(describe)), expected, "row {row}");
-    }
-}
-
-#[test]
-fn only_half_precision_lets_cuda_decode_for_an_onnx_model() {
-    for (hardware, workload, precision, expected) in [
-        (H200, VIT, Half, true),
-        (H200, VIT, Full, false),
-        (H200, BUILT_IN, Half, false),
-        (WEBGPU, VIT, Half, false),
-        (AMX, VIT, Half, false),
-    ] {
-        for (execution, _) in plan(hardware, workload, precision) {
-            assert_eq!(execution.decodes_jpegs, expected, "{execution:?}");
-        }
     }
 }
 

@@ -124,12 +124,6 @@ _CUDA_WHEELS = [
         47,
         "a5921ccc7a3b110952e60bfac6b4886d296f526d51c07beeef7e51113651dcf0",
     ),
-    Wheel(
-        "nvidia-nvjpeg==13.3.3.94",
-        "manylinux2014_x86_64",
-        5,
-        "413d0c11c71efa7bb4e846884a9d9c43fd57919cdb565437fdd7ad17e8022333",
-    ),
 ]
 _WEBGPU_WHEEL = _wheel(
     "onnxruntime-ep-webgpu==0.4.0",
@@ -292,7 +286,7 @@ ALL = [
         "cuda",
         _CUDA_WHEELS,
         4500,
-        "6f1a6b8d09812cb412fe4cde98686061308ce5758ffbd9f23c0928e377057494",
+        "98ed5d10f5fd9f8b4b94883d52e6abf19cd2be4f541557afb5d89fee91b05de0",
     ),
     _gpu_provider(
         "webgpu",

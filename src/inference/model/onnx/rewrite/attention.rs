@@ -107,16 +107,20 @@ fn keeps_last_axes(graph: &Graph, reshape: &Operator) -> Option<bool> {
 /// Returns the value that a constant factor turns into `value`, and multiplies `scale` by that
 /// factor. Returns `value` itself if there is none.
 fn without_scale<'g>(graph: &'g Graph, value: &'g str, scale: &mut f64) -> &'g str {
+    let scalar = |name: &str| {
+        let constant = graph.weights(name).filter(|constant| constant.floats().count() == 1)?;
+        constant.uniform_value()
+    };
     if let Some(multiplication) = graph.produced_by(value, "Mul") {
         for (operand, factor) in multiplication.both_orders() {
-            if let Some(factor) = graph.scalar(factor) {
+            if let Some(factor) = scalar(factor) {
                 *scale *= factor;
                 return operand;
             }
         }
     }
     if let Some(division) = graph.produced_by(value, "Div")
-        && let Some(divisor) = graph.scalar(division.input(1))
+        && let Some(divisor) = scalar(division.input(1))
     {
         *scale /= divisor;
         return division.input(0);
@@ -171,13 +175,17 @@ fn replace(graph: &mut Graph, Attention { inputs, heads, scale, output }: Attent
     for Heads { value, order } in inputs {
         let ordered = graph.new_name();
         let merged = graph.new_name();
-        operators.push(Operator::transposition(&value, &order, &ordered));
+        operators.push(transposition(&value, order, &ordered));
         operators.push(Operator::new("Reshape", &[&ordered, &merged_shape], &merged));
         fused.inputs.push(merged);
     }
     let split = graph.new_name();
     operators.push(fused.with_integer("num_heads", heads).with_float("scale", scale));
     operators.push(Operator::new("Reshape", &[&mixed, &split_shape], &split));
-    operators.push(Operator::transposition(&split, &SWAP_HEADS, &output));
+    operators.push(transposition(&split, SWAP_HEADS, &output));
     graph.replace(&output, operators);
+}
+
+fn transposition(input: &str, order: [u64; 4], output: &str) -> Operator {
+    Operator::new("Transpose", &[input], output).with_integers("perm", &order)
 }

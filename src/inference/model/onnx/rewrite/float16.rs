@@ -10,7 +10,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::epilogues;
 use super::graph::Graph;
 use super::operator::{Operator, RUNTIME_DOMAIN};
 use crate::onnx::schema::data_type;
@@ -36,7 +35,6 @@ fn tolerance(graph: &Graph, operator: &Operator) -> Option<Tolerance> {
         (RUNTIME_DOMAIN, "MultiHeadAttention") if operator.inputs.len() == 3 => {
             Some(Tolerance::Product)
         }
-        (epilogues::DOMAIN, epilogues::OPERATOR) => Some(Tolerance::Product),
         (RUNTIME_DOMAIN, "SkipLayerNormalization") => Some(Tolerance::AllInputs),
         ("", "Split") => Some(Tolerance::FirstInput),
         // Further outputs, such as indices or statistics, have other types.

@@ -111,11 +111,6 @@ impl<'a> Graph<'a> {
         self.constants.get(value).filter(|constant| constant.is_float32())
     }
 
-    /// Returns the constant `value`, if it is a single float32 number.
-    pub(super) fn scalar(&self, value: &str) -> Option<f64> {
-        self.weights(value).filter(|constant| constant.floats().count() == 1)?.uniform_value()
-    }
-
     /// Returns the constant `value`, if it is a float32 vector of this `length`.
     pub(super) fn vector(&self, value: &str, length: usize) -> Option<Vec<f32>> {
         let constant = self.weights(value).filter(|constant| constant.shape == [length])?;

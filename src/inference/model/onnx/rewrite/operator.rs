@@ -27,10 +27,6 @@ pub(super) struct Operator {
 }
 
 impl Operator {
-    /// The permutations between `[batch, channels, height, width]` and its other order.
-    pub(super) const CHANNELS_LAST: [u64; 4] = [0, 2, 3, 1];
-    pub(super) const CHANNELS_FIRST: [u64; 4] = [0, 3, 1, 2];
-
     pub(super) fn new(kind: &str, inputs: &[&str], output: &str) -> Operator {
         Operator {
             kind: kind.into(),
@@ -38,10 +34,6 @@ impl Operator {
             outputs: vec![output.into()],
             ..Operator::default()
         }
-    }
-
-    pub(super) fn transposition(input: &str, order: &[u64], output: &str) -> Operator {
-        Operator::new("Transpose", &[input], output).with_integers("perm", order)
     }
 
     pub(super) fn parse(message: &[u8]) -> Result<Operator, OnnxError> {
@@ -101,10 +93,6 @@ impl Operator {
     pub(super) fn float(&self, name: &str) -> Option<f32> {
         let bytes = get_bytes(self.attribute(name)?, attribute_proto::F).ok()?;
         Some(bytes.try_into().map_or(0.0, f32::from_le_bytes))
-    }
-
-    pub(super) fn text(&self, name: &str) -> Option<String> {
-        get_string(self.attribute(name)?, attribute_proto::S).ok()
     }
 
     fn attribute(&self, name: &str) -> Option<&[u8]> {

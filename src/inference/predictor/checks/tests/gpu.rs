@@ -2,7 +2,8 @@
 
 use super::*;
 
-const ORIGINAL: Execution = Execution { batch_size: Some(12), ..Execution::GPU };
+const ORIGINAL: Execution =
+    Execution { processor: Processor::Gpu, batch_size: Some(12), ..Execution::REFERENCE };
 const TUNED: Execution = Execution { graph: GraphForm::Rewritten, ..ORIGINAL };
 const FLOAT16: Execution = Execution { arithmetic: Arithmetic::Float16, ..TUNED };
 

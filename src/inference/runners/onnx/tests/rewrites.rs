@@ -2,9 +2,8 @@
 //! `make test SUITE=models PARTS=rewrites` does that for real architectures.
 
 use dlc_model::compare;
-use dlc_model::onnx::{self, FloatType, RewrittenGraph};
+use dlc_model::onnx::{self, FloatType};
 use dlc_types::Rng;
-use ort::operator::OperatorDomain;
 use test_support::onnx::{
     file, floats, graph, integer, integers, message, node, subgraph, value, weights,
 };
@@ -13,11 +12,11 @@ use crate::onnx::session::{Arena, SessionOptions, evaluate, start_detached};
 use crate::onnx::{start_session, to_input};
 
 /// The shape of the input, and of the values between the layers: images, tokens and channels.
-pub(super) const TOKENS: [i64; 3] = [2, 5, 8];
+const TOKENS: [i64; 3] = [2, 5, 8];
 const HEADS: [i64; 4] = [2, 2, 5, 4];
 
 /// Builds a graph from the input `x` to the output `y`, with random weights.
-pub(super) struct Builder {
+struct Builder {
     nodes: Vec<Vec<u8>>,
     weights: Vec<Vec<u8>>,
     declarations: Vec<Vec<u8>>,
@@ -25,46 +24,40 @@ pub(super) struct Builder {
 }
 
 impl Builder {
-    pub(super) fn new(seed: u64) -> Builder {
+    fn new(seed: u64) -> Builder {
         let rng = Rng::new(seed);
         Builder { nodes: Vec::new(), weights: Vec::new(), declarations: Vec::new(), rng }
     }
 
-    pub(super) fn constant(&mut self, shape: &[i64], values: &[f32]) -> String {
+    fn constant(&mut self, shape: &[i64], values: &[f32]) -> String {
         let name = format!("w{}", self.weights.len());
         self.weights.push(floats(&name, shape, values));
         name
     }
 
     /// Adds weights between `lowest` and `lowest + 1`.
-    pub(super) fn random(&mut self, shape: &[i64], lowest: f32) -> String {
+    fn random(&mut self, shape: &[i64], lowest: f32) -> String {
         let count = shape.iter().product::<i64>();
         let values = Vec::from_iter((0..count).map(|_| lowest + self.rng.next_f32()));
         self.constant(shape, &values)
     }
 
     /// Adds an operator, and declares the `shape` of its output.
-    pub(super) fn add(
-        &mut self,
-        kind: &str,
-        inputs: &[&str],
-        with: &[Vec<u8>],
-        shape: &[i64],
-    ) -> String {
+    fn add(&mut self, kind: &str, inputs: &[&str], with: &[Vec<u8>], shape: &[i64]) -> String {
         let name = format!("v{}", self.nodes.len());
         self.nodes.push(node(kind, inputs, &[&name], with));
         self.declarations.push(message([(13, value(&name, 1, shape).into())]));
         name
     }
 
-    pub(super) fn reshape(&mut self, input: &str, shape: &[i64]) -> String {
+    fn reshape(&mut self, input: &str, shape: &[i64]) -> String {
         let name = format!("w{}", self.weights.len());
         let bytes = shape.iter().flat_map(|size| size.to_le_bytes()).collect();
         self.weights.push(weights(&name, 7, &[shape.len() as i64], bytes));
         self.add("Reshape", &[input, &name], &[], shape)
     }
 
-    pub(super) fn linear(&mut self, input: &str) -> String {
+    fn linear(&mut self, input: &str) -> String {
         let matrix = self.random(&[8, 8], -0.5);
         let bias = self.random(&[8], -0.5);
         let product = self.add("MatMul", &[input, &matrix], &[], &TOKENS);
@@ -106,7 +99,7 @@ impl Builder {
         self.add("Add", &[input, &branch], &[], &TOKENS)
     }
 
-    pub(super) fn finish(mut self, output: &str) -> Vec<u8> {
+    fn finish(mut self, output: &str) -> Vec<u8> {
         self.nodes.push(node("Identity", &[output], &["y"], &[]));
         let [input, output] = ["x", "y"].map(|name| [value(name, 1, &TOKENS)]);
         let graph = graph(&self.nodes, &self.weights, &input, &output);
@@ -114,36 +107,26 @@ impl Builder {
     }
 }
 
-/// Fails unless `rewritten` has the output of `original`, up to a relative error.
-pub(super) fn assert_same_output(
-    original: &[u8],
-    rewritten: &RewrittenGraph,
-    operators: Option<OperatorDomain>,
-    error_max: f64,
-) {
-    assert!(rewritten.tensors.is_empty(), "the weights are small");
+/// Checks that `original` keeps its output, and returns the graph in each type as text.
+fn rewrite_and_compare(original: &[u8]) -> [String; 2] {
     let mut rng = Rng::new(1);
     let input = Vec::from_iter((0..80).map(|_| 2.0 * rng.next_f32() - 1.0));
     let inputs = [to_input(&TOKENS.map(|size| size as usize), input).unwrap()];
     let run = |session| evaluate(&session, &inputs, &["y"], Arena::Keep).unwrap().remove(0);
     let options = SessionOptions::with_threads(1);
     let expected = run(start_session(original, options).unwrap()).into_floats();
-    let actual = run(start_detached(&rewritten.file, &[], operators, options).unwrap());
-    let error = compare::distance(&actual.into_floats(), &expected);
-    assert!(error <= error_max, "the outputs differ by {error}");
-}
-
-/// Checks that `original` keeps its output, and returns the graph in each type as text.
-fn rewrite_and_compare(original: &[u8]) -> [String; 2] {
     [(FloatType::Float32, 1e-5), (FloatType::Float16, 5e-3)].map(|(float_type, error_max)| {
         let rewritten = onnx::rewrite(original, float_type).unwrap();
-        assert_same_output(original, &rewritten, None, error_max);
+        assert!(rewritten.tensors.is_empty(), "the weights are small");
+        let actual = run(start_detached(&rewritten.file, &[], options).unwrap()).into_floats();
+        let error = compare::distance(&actual, &expected);
+        assert!(error <= error_max, "{float_type:?} differs by {error}");
         String::from_utf8_lossy(&rewritten.file).into()
     })
 }
 
 /// Counts the operators of this `kind`, by the tag and the length that precede an `op_type`.
-pub(super) fn count(graph: &str, kind: &str) -> usize {
+fn count(graph: &str, kind: &str) -> usize {
     graph.matches(&format!("\x22{}{kind}", char::from(kind.len() as u8))).count()
 }
 
@@ -217,21 +200,4 @@ fn a_spelled_out_normalization_and_a_subgraph_get_float32() {
     let [_, half] = rewrite_and_compare(&builder.finish(&output));
     // Each linear layer has one cast before it, and one after it.
     assert_eq!(count(&half, "Cast"), 4);
-}
-
-#[test]
-#[ignore = "needs downloads"]
-fn only_a_convolution_that_covers_each_pixel_once_becomes_a_product() {
-    for (pads, strides, convolutions) in [(0, [5, 2], 0), (0, [4, 2], 1), (1, [5, 2], 1)] {
-        let mut builder = Builder::new(0);
-        let image = builder.reshape("x", &[2, 2, 5, 4]);
-        let kernel = builder.random(&[20, 2, 5, 2], -0.5);
-        let bias = builder.random(&[20], -0.5);
-        let attributes = [integers("strides", &strides), integers("pads", &[pads, 0, 0, 0])];
-        let patches = builder.add("Conv", &[&image, &kernel, &bias], &attributes, &[2, 20, 1, 2]);
-        let output = builder.reshape(&patches, &TOKENS);
-        for graph in rewrite_and_compare(&builder.finish(&output)) {
-            assert_eq!(count(&graph, "Conv"), convolutions);
-        }
-    }
 }

@@ -171,9 +171,7 @@ impl Source {
 /// Returns whether `path` is a file of the job's own table, whose parts have `tag` in their names.
 /// Such files are recognized by their names, because links can lead to them in many ways.
 fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
-    let path = path.as_path();
-    // Parquet files that were removed from the table are in a subdirectory, so the last two
-    // components of the path are tried too.
-    let names = path.ancestors().skip(1).take(2).filter_map(|base| path.strip_prefix(base).ok());
-    names.filter_map(|name| DestinationFile::parse(name.to_str()?)).any(|file| file.belongs_to(tag))
+    let name = path.0.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    let file = str::from_utf8(name).ok().and_then(DestinationFile::parse);
+    file.is_some_and(|file| file.belongs_to(tag))
 }

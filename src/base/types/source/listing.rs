@@ -60,7 +60,8 @@ impl fmt::Display for RelativePath {
     /// Invalid UTF-8 is escaped, as in `\xe9`, so that such names stay distinguishable.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
-            write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii())?;
+            f.write_str(chunk.valid())?;
+            fmt::Display::fmt(&chunk.invalid().escape_ascii(), f)?;
         }
         Ok(())
     }

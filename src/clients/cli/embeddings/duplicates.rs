@@ -26,9 +26,10 @@ use crate::output::report::ReportFile;
 use crate::output::table_output::{STDOUT, TableOutput, TablePath, WrittenTable};
 use crate::{Caller, CommandError, CommandOutput};
 
-/// The default threshold of each model. `bin/docs/how-to/duplicates.md` has the measurement.
-const THRESHOLDS: [(&str, f32); 2] =
-    [("facebook/dinov2-small", 0.95), ("google/siglip-base-patch16-224", 0.975)];
+/// The one model with a default threshold, and that threshold. `bin/docs/how-to/duplicates.md` has
+/// the measurement, and says why SigLIP has none.
+const MEASURED_MODEL: &str = "facebook/dinov2-small";
+const MEASURED_THRESHOLD: f32 = 0.95;
 
 /// The arguments of `duplicates`.
 #[derive(Clone, Debug, PartialEq, clap::Args)]
@@ -191,10 +192,12 @@ fn check_files(
 
 fn default_threshold(table: &EmbeddingTable) -> Result<f32, DuplicatesError> {
     let model = table.model.recorded().name();
-    let measured = THRESHOLDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(model));
     // Another output of the model has other cosines.
-    let measured = measured.filter(|_| table.job.output.is_empty());
-    measured.map(|(_, threshold)| *threshold).ok_or(DuplicatesError::Unmeasured(model.into()))
+    if model.eq_ignore_ascii_case(MEASURED_MODEL) && table.job.output.is_empty() {
+        Ok(MEASURED_THRESHOLD)
+    } else {
+        Err(DuplicatesError::NoThreshold(model.into()))
+    }
 }
 
 fn describe_recall(Recall { found, linked }: Recall) -> String {
@@ -248,10 +251,10 @@ fn write(
 #[derive(Debug, thiserror::Error)]
 enum DuplicatesError {
     #[error(
-        "no threshold is measured for {0}, and cosines differ between models: try --threshold 0.95, \
-         and look at the groups with --report PAGE.html"
+        "no threshold is known to tell copies from similar pictures for {0}: compute the table with \
+         {MEASURED_MODEL}, or try --threshold 0.95, and look at the groups with --report PAGE.html"
     )]
-    Unmeasured(String),
+    NoThreshold(String),
     #[error("{0} and {1} are of different models or outputs: compute both in the same way")]
     OtherModel(String, String),
     #[error(

@@ -57,7 +57,7 @@ def duplicates(
     Args:
         table: The result of `infer` with an embedding model, or the Parquet file or the directory
             that `out` has named.
-        threshold: The lowest cosine of two duplicates. Some models have a measured default.
+        threshold: The lowest cosine of two duplicates. DINOv2-small has a measured default.
         against: Another table, such as a test set. Only its images then count as originals.
         report: Where to write an HTML page with the groups and the outliers.
         dataset, column: The inputs of `infer`, for the report. A directory records its own.

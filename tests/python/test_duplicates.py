@@ -101,11 +101,11 @@ def test_the_command_needs_a_threshold_and_a_current_table_and_shows_its_groups(
     assert "--prune" in run("duplicates table/ -o rows.csv --threshold 0.999", 1)
 
 
-@pytest.mark.parametrize("table", ["table/", "table.parquet"])
-def test_a_symbolic_link_is_not_kept_instead_of_its_target(table: str) -> None:
+@pytest.mark.parametrize(("table", "options"), [("table/", ""), ("t.parquet", "--dataset photos")])
+def test_a_symbolic_link_is_not_kept_instead_of_its_target(table: str, options: str) -> None:
     Path("photos/a.png").symlink_to("00.png")
     run(f"infer {EMBEDDER} photos -o {table}")
-    run(f"duplicates {table} -o rows.parquet --threshold 0.999")
+    run(f"duplicates {table} -o rows.parquet --threshold 0.999 {options}")
     kept = [row["file"] for row in pq.read_table("rows.parquet").to_pylist() if row["keep"]]
     assert kept == ["00.png", "01.png", "02.png"]
 

@@ -51,8 +51,8 @@ pub struct DuplicatesArguments {
     /// Also write a page that shows the groups, and then the outliers
     #[arg(long, value_name = "PAGE.html")]
     report: Option<String>,
-    /// The images for the page [default: those from which a directory was computed]
-    #[arg(long, requires = "report")]
+    /// The images, to show them and to notice links [default: those of a directory]
+    #[arg(long)]
     dataset: Option<String>,
     /// The dataset's column of images or addresses, as for `infer`
     #[arg(long, value_name = "NAME", requires = "dataset")]
@@ -84,6 +84,8 @@ impl DuplicatesArguments {
             return Err(DuplicatesError::OtherModel(table.name, other.name.clone()).into());
         }
         let threshold = self.threshold.map_or_else(|| default_threshold(&table), Ok)?;
+        let open_named = |name| DatasetImages::open(name, self.column.as_deref());
+        let named_images = self.dataset.as_deref().map(open_named).transpose()?;
         let output = path.open(schema())?;
 
         let mut vectors = Vectors::default();
@@ -94,7 +96,7 @@ impl DuplicatesArguments {
         let found = duplicates::find(vectors.matrix(), scope, threshold);
         let remarks = Vec::from_iter(found.recall.map(describe_recall));
         remarks.iter().for_each(|remark| notice(remark));
-        let images = open_dataset(&table);
+        let images = named_images.or_else(|| open_dataset(&table));
         let store = images.as_ref().map(|images| images.source().store());
         let directory = store.filter(|store| !store.is_remote()).map(|store| store.path());
         let groups = Groups::new(&vectors.files, own_rows, directory, found);

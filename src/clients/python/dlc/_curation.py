@@ -60,7 +60,8 @@ def duplicates(
         threshold: The lowest cosine of two duplicates. DINOv2-small has a measured default.
         against: Another table, such as a test set. Only its images then count as originals.
         report: Where to write an HTML page with the groups and the outliers.
-        dataset, column: The inputs of `infer`, for the report. A directory records its own.
+        dataset, column: The inputs of `infer`, for the report, and so that no symbolic link is kept
+            instead of its target. A directory records its own.
         model: The table's model, if pandas or DuckDB has dropped its record.
         progress: As for `infer`.
 

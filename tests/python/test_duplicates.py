@@ -39,6 +39,11 @@ def run(line: str, status: int = 0) -> Any:
     return ended.stderr if status else json.loads(ended.stdout)
 
 
+def kept_files(table: str) -> list[str]:
+    run(f"duplicates {table} -o rows.parquet --threshold 0.999")
+    return [row["file"] for row in pq.read_table("rows.parquet").to_pylist() if row["keep"]]
+
+
 def table_of(vectors: Any, prefix: str = "") -> pa.Table:
     """Returns a table of the embedder with these `vectors`."""
     real = dlc.infer(EMBEDDER, "photos")
@@ -101,13 +106,22 @@ def test_the_command_needs_a_threshold_and_a_current_table_and_shows_its_groups(
     assert "--prune" in run("duplicates table/ -o rows.csv --threshold 0.999", 1)
 
 
-@pytest.mark.parametrize(("table", "options"), [("table/", ""), ("t.parquet", "--dataset photos")])
-def test_a_symbolic_link_is_not_kept_instead_of_its_target(table: str, options: str) -> None:
+@pytest.mark.parametrize(
+    ("out", "table"),
+    [("t/", "t/"), ("t/ --append", "t/"), ("t.parquet", "t.parquet --dataset photos")],
+)
+def test_a_symbolic_link_is_not_kept_instead_of_its_target(out: str, table: str) -> None:
     Path("photos/a.png").symlink_to("00.png")
-    run(f"infer {EMBEDDER} photos -o {table}")
-    run(f"duplicates {table} -o rows.parquet --threshold 0.999 {options}")
-    kept = [row["file"] for row in pq.read_table("rows.parquet").to_pylist() if row["keep"]]
-    assert kept == ["00.png", "01.png", "02.png"]
+    run(f"infer {EMBEDDER} photos -o {out}")
+    assert kept_files(table) == ["00.png", "01.png", "02.png"]
+
+
+def test_a_file_is_not_kept_under_a_link_to_its_directory() -> None:
+    Path("all").mkdir()
+    Path("photos").rename("all/album")
+    Path("all/a").symlink_to("album")
+    assert run(f"infer {EMBEDDER} all/*/*.png -o t/")["rows"] == 24
+    assert kept_files("t/") == ["album/00.png", "album/01.png", "album/02.png"]
 
 
 def test_an_image_that_a_list_repeats_is_no_duplicate_of_itself() -> None:

@@ -196,8 +196,7 @@ impl Sandbox {
         let _ = child.kill().and_then(|()| child.wait());
     }
 
-    /// Returns the total time in which at least one of the finished requests was under way. Blocks
-    /// while another thread waits for a response.
+    /// Returns the total time in which at least one of the finished requests was under way.
     pub fn busy_time(&self) -> Duration {
         self.busy_time.lock().total
     }

@@ -122,7 +122,7 @@ impl Server {
                 has_responded.notify_all();
             }
         };
-        // A panic ends the process, or the other thread would wait forever for its turn to respond.
+        // A panic ends the process, or the other threads would wait forever for their turns.
         let serve = || exit_after(catch_unwind(AssertUnwindSafe(serve)).unwrap_or(Ok(())));
         std::thread::scope(|scope| {
             (1..SLOTS).for_each(|_| drop(scope.spawn(serve)));

@@ -34,7 +34,7 @@
 //! | `share` | access one location of `--share`, and may hang. The limit is 1 per core (at least 16) for a directory, and 8 per core (at least 64) for a bucket | `dlc_storage::IoThreads` |
 //! | `download`, `resolve` | up to 512: each makes one request for a URL, or looks up its host | `dlc_storage::Downloader` |
 //! | `preprocess` | reads and decodes the images of a task | `worker::preprocess` |
-//! | `infer` | drives the runners of the models, one task at a time, with up to two threads per runner | `worker::infer` |
+//! | `infer` | drives the runners of the models, one task at a time, with up to three threads per runner | `worker::infer` |
 //! | `endpoint`, `call` | one for each endpoint, which starts one for each request in flight | [`dlc_endpoint`] |
 //! | `compute-N` | decodes for `preprocess`, one thread per core. A subprocess that runs a model has its own threads of this name | `start` |
 //! | `decode-watchdog` | replaces a `compute-N` whose decoder does not finish | `start` |

@@ -152,10 +152,9 @@ impl DuplicatesArguments {
     }
 }
 
-/// Opens the dataset that has all images of `table`, if there is one and it is readable.
+/// Opens the dataset that `table` records, if it is readable.
 fn open_dataset(table: &EmbeddingTable) -> Option<DatasetImages> {
-    let name = table.job.lasting_dataset().filter(|_| !table.job.is_appending)?;
-    DatasetImages::open(name, None).ok()
+    DatasetImages::open(table.job.lasting_dataset()?, None).ok()
 }
 
 /// Refuses `table` if its dataset is a directory in which one of the `rows` has lost its file.
@@ -165,7 +164,10 @@ fn check_files(
     vectors: &Vectors,
     rows: impl Iterator<Item = usize>,
 ) -> Result<(), DuplicatesError> {
-    let Some(images) = open_dataset(table) else { return Ok(()) };
+    // With `--append`, a table may outlive its images.
+    let Some(images) = open_dataset(table).filter(|_| !table.job.is_appending) else {
+        return Ok(());
+    };
     let mut paths = Vec::new();
     let mut recorded = Vec::new();
     for row in rows {

@@ -27,8 +27,9 @@ impl<'a> Groups<'a> {
         directory: Option<&Path>,
         found: Duplicates,
     ) -> Groups<'a> {
-        let is_link = |row: usize| {
-            row < own_rows && directory.is_some_and(|root| root.join(&files[row]).is_symlink())
+        let links = |row: usize| match directory {
+            Some(directory) if row < own_rows => count_links(directory, &files[row]),
+            _ => 0,
         };
         let mut by_root: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
         for (row, root) in found.groups.iter().enumerate() {
@@ -37,7 +38,7 @@ impl<'a> Groups<'a> {
         let mut members = Vec::from_iter(by_root.into_values());
         for rows in &mut members {
             rows.sort_by_cached_key(|&row| {
-                (row < own_rows, is_link(row), files[row].len(), &files[row])
+                (row < own_rows, links(row), files[row].len(), &files[row])
             });
         }
         // The numbers must not depend on the order of the parts.
@@ -63,4 +64,9 @@ impl<'a> Groups<'a> {
         rows.sort_by(|a, b| compare_natural(self.files[*a].as_bytes(), self.files[*b].as_bytes()));
         rows
     }
+}
+
+/// Counts the symbolic links on the way from `directory` to `file`.
+fn count_links(directory: &Path, file: &str) -> usize {
+    Path::new(file).ancestors().filter(|path| directory.join(path).is_symlink()).count()
 }

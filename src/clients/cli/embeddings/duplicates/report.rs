@@ -78,7 +78,7 @@ impl DuplicatesArguments {
         };
         let first = match &self.against {
             Some(other) => format!("an image of {other}"),
-            None => "the image to keep, which has the shortest name".into(),
+            None => "the image to keep".into(),
         };
         remarks.push(format!("Each group begins with {first}. A number is a cosine."));
         if let omitted @ 1.. = groups.members.len() - shown.len() {

@@ -1,4 +1,4 @@
-//! Loads a model: its reference on the CPU, and the candidates of the [planner](crate::planner).
+//! Loads a model: its reference on the CPU, and the candidates of the [planner].
 //!
 //! The first candidate starts beside the reference. A later one starts only if a job needs it.
 

@@ -1,6 +1,6 @@
 //! The outputs of a batch, which stay flat until the node has received them.
 //!
-//! A response has, for each batch, its number of images and then its [tensors](super::tensors).
+//! A response has, for each batch, its number of images and then its [tensors].
 
 use bytemuck::bytes_of;
 use dlc_model::backend::SignatureError;

@@ -51,7 +51,7 @@ pub struct DuplicatesArguments {
     /// Also write a page that shows the groups, and then the outliers
     #[arg(long, value_name = "PAGE.html")]
     report: Option<String>,
-    /// The images, to show them and to notice links [default: those of a directory]
+    /// The table's images [default: the dataset that a directory records]
     #[arg(long)]
     dataset: Option<String>,
     /// The dataset's column of images or addresses, as for `infer`
@@ -256,7 +256,7 @@ fn write(
 enum DuplicatesError {
     #[error(
         "no threshold is known to tell copies from similar pictures for {0}: compute the table with \
-         {MEASURED_MODEL}, or try --threshold 0.95, and look at the groups with --report PAGE.html"
+         {MEASURED_MODEL}, or choose a --threshold by the groups that --report PAGE.html shows"
     )]
     NoThreshold(String),
     #[error("{0} and {1} are of different models or outputs: compute both in the same way")]

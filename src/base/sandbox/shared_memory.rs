@@ -5,11 +5,11 @@
 //! does.
 
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
-use std::ptr::null_mut;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
+use memmap2::{MmapOptions, MmapRaw};
 use parking_lot::Mutex;
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
 
 /// Number of slots in the shared memory, each of which holds the data of one request. Consecutive
 /// requests use the slots in turn. Two are too few for a fast GPU, which computes a batch in less
@@ -23,16 +23,10 @@ const THREADS_MAX: usize = 4;
 /// A mapping of the anonymous file that a parent shares with its sandbox process. Pages use memory
 /// only once they are written.
 pub(super) struct SharedMemory {
-    start: *mut u8,
-    length: usize,
+    mapping: MmapRaw,
     /// The number of requests that the parent has written.
     written: usize,
 }
-
-// SAFETY: a mapping belongs to no thread.
-unsafe impl Send for SharedMemory {}
-// SAFETY: only `write_next_slot` changes it, which needs a mutable reference.
-unsafe impl Sync for SharedMemory {}
 
 impl SharedMemory {
     /// Creates the anonymous file with room for `bytes` bytes per request, and maps it writable for
@@ -42,29 +36,17 @@ impl SharedMemory {
         // A mapping cannot be empty.
         ftruncate(&file, (SLOTS * bytes.max(1)) as u64)?;
         fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-        Ok((SharedMemory::map(file.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?, file))
+        Ok((SharedMemory { mapping: MmapRaw::map_raw(&file)?, written: 0 }, file))
     }
 
     /// Maps the parent's file for the sandbox process.
     pub(super) fn open(file: BorrowedFd) -> io::Result<SharedMemory> {
-        SharedMemory::map(file, libc::PROT_READ)
-    }
-
-    fn map(file: BorrowedFd, protection: libc::c_int) -> io::Result<SharedMemory> {
-        let length = fstat(file)?.st_size as usize;
-        // SAFETY: a new mapping at an address that the kernel chooses affects no other memory.
-        let start = unsafe {
-            libc::mmap(null_mut(), length, protection, libc::MAP_SHARED, file.as_raw_fd(), 0)
-        };
-        if start == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
-        Ok(SharedMemory { start: start.cast(), length, written: 0 })
+        Ok(SharedMemory { mapping: MmapOptions::new().map_raw_read_only(&file)?, written: 0 })
     }
 
     /// Returns where the slot of the request with this `number` begins, and its size.
     fn locate_slot(&self, number: usize) -> (usize, usize) {
-        let size = self.length / SLOTS;
+        let size = self.mapping.len() / SLOTS;
         (number % SLOTS * size, size)
     }
 
@@ -89,14 +71,14 @@ impl SharedMemory {
         assert!(bytes <= size, "they fit in a slot");
         self.written += 1;
 
-        let memory = &*self;
+        let mapping = &self.mapping;
         let places = Mutex::new(places);
         let next_place = || places.lock().pop();
         let copy = || {
             while let Some((offset, part)) = next_place() {
                 // SAFETY: the range is mapped, the size is sealed, and the parent has no reference
                 // into it. No two places overlap.
-                unsafe { memory.start.add(offset).copy_from(part.as_ptr(), part.len()) };
+                unsafe { mapping.as_mut_ptr().add(offset).copy_from(part.as_ptr(), part.len()) };
             }
         };
         std::thread::scope(|scope| {
@@ -116,19 +98,14 @@ impl SharedMemory {
     pub(super) unsafe fn slot(&self, number: usize) -> &[u8] {
         let (offset, size) = self.locate_slot(number);
         // SAFETY: the range is mapped, and the caller guarantees that it does not change.
-        unsafe { std::slice::from_raw_parts(self.start.add(offset), size) }
-    }
-}
-
-impl Drop for SharedMemory {
-    fn drop(&mut self) {
-        // SAFETY: `map` created the mapping, and no reference into it outlives `self`.
-        unsafe { libc::munmap(self.start.cast(), self.length) };
+        unsafe { std::slice::from_raw_parts(self.mapping.as_ptr().add(offset), size) }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsFd as _;
+
     use super::*;
 
     #[test]

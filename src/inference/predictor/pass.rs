@@ -1,6 +1,9 @@
 //! Runs a model over some images, batch by batch as they are decoded.
 
-use std::collections::BTreeMap;
+mod extra_columns;
+mod isolation;
+mod times;
+
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -9,15 +12,14 @@ use dlc_model::postprocess::StopSignal;
 use dlc_os::compute_threads;
 use dlc_types::failure::{Failure, Fault};
 use dlc_types::input_result::{InputFailure, InputResult};
-use dlc_types::metrics::stages::{Stage, StageTimes};
-use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX, RowBytes};
+use dlc_types::outcome::Outcome;
 use parking_lot::{Mutex, RwLock};
 
+pub use self::times::PassTimes;
 use crate::checks::CandidateChecks;
 use crate::decoder::{self, Prepared};
-use crate::extra_values::ExtraValues;
 use crate::feed::{Batch, Feed};
-use crate::model::{FailedBatch, LoadedModel, PassContext, RowSize, RowSpec, blame_image};
+use crate::model::{FailedBatch, LoadedModel, PassContext, RowSize, RowSpec};
 use crate::quarantine::Quarantine;
 use crate::regions::Regions;
 use crate::warning::Warning;
@@ -79,45 +81,6 @@ pub struct PassResult {
     pub warnings: Vec<(u32, Warning)>,
     /// For how long each stage has worked.
     pub times: PassTimes,
-}
-
-/// The time that one pass has spent in each stage.
-#[derive(Default)]
-pub struct PassTimes {
-    /// The time spent decoding this pass's images, perhaps during earlier passes, summed over
-    /// threads.
-    own_decoding: Duration,
-    /// The time spent decoding while this pass ran, perhaps for later passes, summed over threads.
-    concurrent_decoding: Duration,
-    /// The busy time of the first model, followed by the busy time of each model of `--also`.
-    inference: Vec<Duration>,
-    /// The time from the creation of the pass until its last image was queued.
-    open_time: Duration,
-    is_on_gpu: bool,
-}
-
-impl PassTimes {
-    /// Attributes the `elapsed` time of the pass to reading, decoding, inference and waiting.
-    pub fn stages(&self, elapsed: Duration) -> StageTimes {
-        let threads = compute_threads::count() as u32;
-        // The first and the extra models work on different batches at once, so their sum can be too
-        // large.
-        let summed: Duration = self.inference.iter().sum();
-        let inference = if self.inference.len() > 1 { summed.min(elapsed) } else { summed };
-        let idle = elapsed.saturating_sub(inference.max(self.concurrent_decoding / threads));
-        let mut stages = StageTimes::default();
-        // Idle time counts as reading for as long as images were still arriving.
-        stages.add(Stage::Reading, idle.min(self.open_time));
-        stages.add(Stage::Decoding, self.own_decoding / threads);
-        stages.add(Stage::Inference, inference);
-        for (index, time) in self.inference.iter().skip(1).enumerate() {
-            let share = time.div_duration_f64(summed.max(Duration::from_nanos(1)));
-            stages.attribute_to_extra_model(index, inference.mul_f64(share));
-        }
-        stages.add(Stage::Waiting, idle.saturating_sub(self.open_time));
-        stages.is_on_gpu = self.is_on_gpu;
-        stages
-    }
 }
 
 impl Pass {
@@ -229,108 +192,15 @@ impl Pass {
         self.first_region.get().is_none_or(|start| start.elapsed() < self.time_slice)
     }
 
-    /// Runs the quarantined images of `batch` one by one, after all its other images.
-    fn run_with_quarantine(&self, mut batch: Batch, quarantine: &Mutex<Quarantine>) -> PassResult {
-        let quarantined =
-            Batch::from_iter(batch.extract_if(.., |(index, _)| quarantine.lock().contains(*index)));
-        let mut result = PassResult::default();
-        if !batch.is_empty() {
-            let _with_others = self.running.read();
-            result = self.run_batch(batch);
-        }
-        for FailedBatch { indices, error } in std::mem::take(&mut result.failed_batches) {
-            quarantine.lock().admit(&indices);
-            result.runner_failure.get_or_insert(error.failure);
-        }
-        for (index, image) in quarantined {
-            let _alone = self.running.write();
-            // A runner that has broken earlier would be no evidence about this image.
-            if self.model.has_exited() || self.stop.is_raised() {
-                break;
-            }
-            result.merge(self.run_alone(index, image, quarantine));
-        }
-        let rows = result.outcomes.iter().filter(|(_, outcome)| !outcome.is_error());
-        quarantine.lock().record_rows(rows.count());
-        result
-    }
-
-    /// Runs a quarantined image, once the runners have shown that they are healthy.
-    fn run_alone(&self, index: u32, image: Prepared, quarantine: &Mutex<Quarantine>) -> PassResult {
-        let checks = quarantine.lock().checks_before(index);
-        if let Err(error) = (0..checks).try_for_each(|_| self.model.check_health()) {
-            quarantine.lock().discard_evidence(index);
-            return PassResult::failed(error.failure);
-        }
-        let mut result = self.run_batch(vec![(index, image)]);
-        if !result.outcomes.is_empty() {
-            quarantine.lock().release(index);
-        }
-        let Some(FailedBatch { error, .. }) = result.failed_batches.pop() else { return result };
-        if quarantine.lock().record_break(index, &error) {
-            result.outcomes.push((index, Outcome::Error(blame_image(&error.failure.reason))));
-        }
-        result.runner_failure = Some(Failure { fault: Fault::Input, ..error.failure });
-        result
-    }
-
-    fn run_batch(&self, mut batch: Batch) -> PassResult {
+    fn run_batch(&self, batch: Batch) -> PassResult {
         let mut result = PassResult::default();
         result.times.own_decoding = batch.iter().map(|(_, image)| image.decoding).sum();
-        if !self.spec.output.has_extra_columns() {
+        if self.spec.output.has_extra_columns() {
+            self.run_all_models(batch, &mut result);
+        } else {
             self.run_first_model(batch, &mut result);
-            return result;
-        }
-
-        // An image has no extra views if an earlier pass has run the extra models on it, or if the
-        // job adds only metadata.
-        let new =
-            Batch::from_iter(batch.extract_if(.., |(_, image)| !image.extra_views.is_empty()));
-        // After the time slice, the new images get no outcome, so a later task computes them.
-        if self.has_time() {
-            batch.extend(self.run_extra_models(new, &mut result));
-        }
-        let mut waiting = BTreeMap::new();
-        for (index, image) in &mut batch {
-            waiting.insert(*index, std::mem::take(&mut image.extra_values));
-        }
-        self.run_first_model(batch, &mut result);
-        for (index, outcome) in &mut result.outcomes {
-            // An image that an extra model has refused has its error already.
-            if let Some(values) = waiting.remove(index) {
-                *outcome = self.complete(outcome.clone(), values);
-            }
-        }
-        for (index, image) in &mut result.unfinished {
-            image.extra_values = waiting.remove(index).expect("the image was in the batch");
         }
         result
-    }
-
-    /// Returns the images of `batch` that all models of `--also` have accepted, with their results.
-    fn run_extra_models(&self, mut batch: Batch, result: &mut PassResult) -> Batch {
-        for extra in &self.model.extras {
-            let views =
-                Vec::from_iter(batch.iter_mut().map(|(_, image)| image.extra_views.remove(0)));
-            let values = match extra.run(&views, self.context()) {
-                Ok(values) => values,
-                Err(error) => {
-                    let indices = batch.iter().map(|(index, _)| *index).collect();
-                    result.failed_batches.push(FailedBatch { indices, error });
-                    return Batch::new();
-                }
-            };
-            for ((index, mut image), value) in std::mem::take(&mut batch).into_iter().zip(values) {
-                match value {
-                    Ok(value) => {
-                        image.extra_values.results.push(value);
-                        batch.push((index, image));
-                    }
-                    Err(reason) => result.outcomes.push((index, Outcome::Error(reason))),
-                }
-            }
-        }
-        batch
     }
 
     /// Runs the first model on the whole images of `batch`, and then processes their tiles and
@@ -368,28 +238,6 @@ impl Pass {
             regions.step(kind);
         }
         result.add(regions);
-    }
-
-    /// Makes the whole row of an image from the first model's `outcome` and the `values` of
-    /// `--also` and `--metadata`.
-    fn complete(&self, outcome: Outcome, values: ExtraValues) -> Outcome {
-        if let Outcome::Error(reason) = &outcome
-            && !self.model.extras.is_empty()
-        {
-            return Outcome::Error(self.model.attribute(reason));
-        }
-        match values.complete(outcome, &self.spec.output) {
-            Outcome::Row(RowBytes(bytes))
-                if self.row_size == RowSize::Limited && bytes.len() > RESULT_BYTES_MAX =>
-            {
-                Outcome::Error(format!(
-                    "all columns together have {} bytes, and the limit of a row is \
-                     {RESULT_BYTES_MAX}: run the model with the largest output in a job of its own",
-                    bytes.len()
-                ))
-            }
-            outcome => outcome,
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The workloads that `node` runs when it is started as a sandbox, and their resource limits.
+//! The workloads that `node` runs when it is started as a sandbox.
 //!
 //! To isolate untrusted models and images, the program starts itself again as a confined
 //! subprocess. An argument names the workload.
@@ -17,32 +17,18 @@
 //! Two workloads take no requests. `exporter` confines itself and executes the Python model
 //! exporter. `cuda-init` initializes the CUDA driver and exits, and is not confined.
 
+mod decoders;
+mod models;
+
 use std::io;
-use std::time::Duration;
 
 use dlc_image::{heif, isolated};
-use dlc_model::backend::{BackendError, Runtime};
-use dlc_os::priority::Priority;
-use dlc_sandbox::{
-    EXPORTER_WORKLOAD, Hardware, SANDBOX_FLAG, SandboxError, Server, TimeLimit, exec_exporter,
-    exit_after, limit_memory,
-};
-use serde::Serialize;
+use dlc_sandbox::{EXPORTER_WORKLOAD, SANDBOX_FLAG, exec_exporter, exit_after};
 
-use crate::onnx::{self, Bfloat16Model, CpuModel, GpuModel};
-use crate::runner::{MODEL_WORKLOAD, RunnerOptions, serve_model};
-use crate::{gpu, open_gpu, openvino, raw_runner};
-
-/// The CPU time limit of one request to an image decoder, summed over its threads.
-const FIXED_TIME: Duration = Duration::from_secs(60);
-/// The memory limit of the HEIF decoder, enough for 64 megapixels.
-const HEIF_BYTES: u64 = 2 << 30;
-/// The memory limit of the sandboxed image decoder, enough for a 400-megapixel file and for two
-/// decoded copies at 16 bits.
-const DECODER_BYTES: u64 = 8 << 30;
-/// The extra memory per core for the threads that native libraries spawn, each of which has an 8
-/// MiB stack.
-const STACK_BYTES_PER_CORE: u64 = 64 << 20;
+use self::decoders::{serve_decoder, serve_heif};
+use self::models::serve_onnx;
+use crate::runner::MODEL_WORKLOAD;
+use crate::{gpu, open_gpu, raw_runner};
 
 /// If this process was started as a sandboxed subprocess, runs the model, decoder or other helper
 /// that its arguments name, and exits. Otherwise returns immediately. `main` must call this first.
@@ -61,55 +47,5 @@ pub fn run_if_sandboxed() {
         [SANDBOX_FLAG, heif::WORKLOAD] => serve_heif(),
         [SANDBOX_FLAG, isolated::WORKLOAD] => serve_decoder(),
         _ => return,
-    })
-}
-
-fn serve_onnx(options: &str) -> io::Result<()> {
-    let options: RunnerOptions = serde_json::from_str(options)?;
-    if let Some(gpu) = options.gpu {
-        // This process must preempt the threads that decode images, or the GPU would idle.
-        Priority::Feeder.apply();
-        let (server, inventory) = open_gpu::enter(gpu.provider)?;
-        let opened = inventory.and_then(|_| open_gpu::open(gpu));
-        return serve_model(server, &options, |load| {
-            opened.as_ref().map_err(BackendError::clone)?;
-            GpuModel::load(&load.map()?, &options, gpu)
-        });
-    }
-    onnx::preload();
-    if options.runtime() == Runtime::OpenVino {
-        let plugin = openvino::preload();
-        let directory = plugin.as_ref().ok().and_then(|path| path.parent());
-        let server = Server::enter_with_plugins(Hardware::Cpu, directory)?;
-        return serve_model(server, &options, |load| {
-            openvino::register(onnx::environment()?, &plugin.clone()?)?;
-            Bfloat16Model::load(&load.map()?, &options)
-        });
-    }
-    let server = Server::enter(Hardware::Cpu)?;
-    serve_model(server, &options, |load| CpuModel::load_with_limits(load, &options))
-}
-
-fn serve_heif() -> io::Result<()> {
-    // Load the HEIF library before entering the sandbox. If it is missing, every request reports
-    // that.
-    let _ = heif::check_installed();
-    serve_with_fixed_limits(HEIF_BYTES, heif::serve_request)
-}
-
-fn serve_decoder() -> io::Result<()> {
-    dlc_image::preload_libjpeg();
-    serve_with_fixed_limits(DECODER_BYTES, isolated::serve_request)
-}
-
-fn serve_with_fixed_limits<E: Serialize + From<SandboxError>>(
-    bytes: u64,
-    mut work: impl FnMut(&[u8]) -> Result<Vec<u8>, E>,
-) -> io::Result<()> {
-    let cores = std::thread::available_parallelism()?.get() as u64;
-    limit_memory(Some(bytes + cores * STACK_BYTES_PER_CORE));
-    Server::enter(Hardware::Cpu)?.serve(|request| {
-        let _limit = TimeLimit::of_process(FIXED_TIME)?;
-        work(&request.message)
     })
 }

@@ -182,6 +182,10 @@ fn apply_taps_to<const N: usize>(
     let row_length = N * image.size.width as usize;
     let mut pixels = Vec::with_capacity(N * columns.len() * rows.len());
     let mut blended = vec![0.0_f32; row_length];
+    let mut line = vec![[0.0_f32; N]; columns.len()];
+    // Loops with a fixed number of taps are unrolled, and bilinear filters have two.
+    let pairs: Option<Vec<[Tap; 2]>> =
+        columns.iter().map(|taps| taps[..].try_into().ok()).collect();
     for row_taps in rows {
         blended.fill(0.0);
         for Tap { index, weight } in row_taps {
@@ -189,20 +193,37 @@ fn apply_taps_to<const N: usize>(
             blended.iter_mut().zip(row).for_each(|(sum, value)| *sum += weight * f32::from(*value));
         }
         let (blended, _) = blended.as_chunks::<N>();
-        for column_taps in columns {
-            // Start at 0.5 so that the cast to `u8`, which truncates and saturates, rounds to
-            // nearest.
-            let mut pixel = [0.5_f32; N];
-            for Tap { index, weight } in column_taps {
-                pixel
-                    .iter_mut()
-                    .zip(blended[*index])
-                    .for_each(|(sum, value)| *sum += weight * value);
-            }
-            pixels.extend(pixel.map(|value| value as u8));
+        match &pairs {
+            Some(pairs) => blend_columns(blended, pairs, &mut line),
+            None => blend_columns(blended, columns, &mut line),
         }
+        pixels.extend(line.as_flattened().iter().copied().map(truncate_to_level));
     }
     pixels
+}
+
+/// Writes the weighted sums of each new column to `line`. They start at 0.5, so that truncation
+/// rounds them to nearest.
+fn blend_columns<const N: usize>(
+    row: &[[f32; N]],
+    columns: &[impl AsRef<[Tap]>],
+    line: &mut [[f32; N]],
+) {
+    for (pixel, taps) in line.iter_mut().zip(columns) {
+        let mut sums = [0.5; N];
+        for Tap { index, weight } in taps.as_ref() {
+            sums.iter_mut().zip(row[*index]).for_each(|(sum, value)| *sum += weight * value);
+        }
+        *pixel = sums;
+    }
+}
+
+/// Equals `value as u8`, which the compiler does not vectorize.
+fn truncate_to_level(value: f32) -> u8 {
+    let value = if value > 0.0 { value } else { 0.0 };
+    let value = if value < 255.0 { value } else { 255.0 };
+    // SAFETY: the value is from 0 to 255. NaN has become 0.
+    unsafe { value.to_int_unchecked::<i32>() as u8 }
 }
 
 /// Resamples `image` with the taps of each new column and row, in Pillow's arithmetic: one axis at

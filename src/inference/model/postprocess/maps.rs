@@ -11,7 +11,7 @@ mod grid;
 
 use std::cmp::Reverse;
 
-use dlc_image::maps::{Bits, Map};
+use dlc_image::maps::{Bits, Map, Values};
 use dlc_image::{Geometry, Plan, maps};
 use dlc_rows::{Column, ColumnType, Record, Schema, Value};
 use dlc_types::job::OutputSpec;
@@ -273,7 +273,7 @@ fn encode_classes(
 ) -> Result<Vec<Value>, OutputError> {
     let mut counts = vec![0; classes];
     let bits = if classes <= 256 { Bits::Eight } else { Bits::Sixteen };
-    let mask = maps::encode(grid.image_size(), bits, |y, line| {
+    let mask = maps::encode(grid.image_size(), bits, Values::Classes, |y, line| {
         fill_line(y, line)?;
         for run in line.chunk_by(u16::eq) {
             counts[usize::from(run[0])] += run.len() as u64;
@@ -291,7 +291,7 @@ fn encode_classes(
 }
 
 fn matte(grid: &Grid, budget: &mut Budget) -> Result<Vec<Value>, OutputError> {
-    let mask = maps::encode(grid.image_size(), Bits::Eight, |y, line| {
+    let mask = maps::encode(grid.image_size(), Bits::Eight, Values::Levels, |y, line| {
         budget.spend(line.len())?;
         for (level, opacity) in line.iter_mut().zip(grid.line(y)) {
             *level = (255.0 * opacity.clamp(0.0, 1.0) + 0.5) as u16;
@@ -308,7 +308,7 @@ fn quantize_depth(grid: &Grid, budget: &mut Budget) -> Result<Vec<Value>, Output
     let (min, max) = range_of(depths.iter());
     let span = (f64::from(max) - f64::from(min)).max(f64::MIN_POSITIVE);
     let size = (depths.ncols() as u32, depths.nrows() as u32);
-    let map = maps::encode(size, Bits::Sixteen, |y, line| {
+    let map = maps::encode(size, Bits::Sixteen, Values::Levels, |y, line| {
         budget.spend(line.len())?;
         for (level, depth) in line.iter_mut().zip(depths.row(y)) {
             let share = (f64::from(*depth) - f64::from(min)) / span;

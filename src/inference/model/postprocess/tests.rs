@@ -323,6 +323,13 @@ fn the_task_of_a_job_decides_how_logits_become_confidences() {
 }
 
 #[test]
+fn classes_without_anchors_take_no_time() {
+    let model = Manifest { labels: Vec::new(), ..yolo("layout = 'yolov8'") };
+    let found = boxes(&model, None, &[("boxes", Tensor::new(vec![1 << 60, 0], vec![]))]);
+    assert_eq!(found, [""; 0]);
+}
+
+#[test]
 fn an_output_of_another_layout_is_an_error() {
     let error = |layout: &str, tensor| boxes(&yolo(layout), None, &[("boxes", tensor)]).concat();
     assert!(error("layout = 'yolov5'", matrix(&[[0.5; 6]])).contains("expects 2 outputs"));

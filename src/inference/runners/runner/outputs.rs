@@ -49,7 +49,10 @@ impl OutputBatch {
 }
 
 pub(super) fn encode(batches: &[OutputBatch]) -> Vec<u8> {
-    let mut bytes = Vec::new();
+    // A detector's outputs have megabytes per image, which a growing vector would copy again.
+    let tensors = batches.iter().flat_map(|batch| &batch.tensors);
+    let length: usize = tensors.map(tensors::encoded_length).sum();
+    let mut bytes = Vec::with_capacity(batches.len() * size_of::<usize>() + length);
     for batch in batches {
         bytes.extend_from_slice(bytes_of(&batch.images));
         tensors::append(&batch.tensors, &mut bytes);
@@ -68,8 +71,10 @@ pub(super) fn decode(mut bytes: &[u8], count: usize, names: &[&str]) -> Option<V
         if !has_batch || !(1..=count - images.len()).contains(&size) {
             return None;
         }
-        let name = |outputs| names.iter().map(|name| name.to_string()).zip(outputs).collect();
-        images.extend(OutputBatch { images: size, tensors }.split().map(name));
+        for index in 0..size {
+            let outputs = tensors.iter().map(|tensor| tensor.slice(index).decode());
+            images.push(names.iter().map(|name| name.to_string()).zip(outputs).collect());
+        }
     }
     bytes.is_empty().then_some(images)
 }

@@ -19,38 +19,81 @@ pub(super) fn append(tensors: &[Tensor], bytes: &mut Vec<u8>) {
     for tensor in tensors {
         bytes.extend_from_slice(bytes_of(&tensor.shape.len()));
         bytes.extend_from_slice(cast_slice(&tensor.shape));
-        let (kind, elements) = match &tensor.elements {
-            Elements::Floats(values) => (FLOATS, cast_slice(values)),
-            Elements::Integers(values) => (INTEGERS, cast_slice(values)),
-        };
+        let (kind, elements) = kind_and_bytes(tensor);
         bytes.push(kind);
         bytes.extend_from_slice(elements);
     }
 }
 
-/// Decodes untrusted `bytes`. Returns `None` unless they are exactly `count` tensors.
-pub(crate) fn decode(mut bytes: &[u8], count: usize) -> Option<Vec<Tensor>> {
-    take_tensors(&mut bytes, count).filter(|_| bytes.is_empty())
+pub(super) fn encoded_length(tensor: &Tensor) -> usize {
+    (1 + tensor.shape.len()) * size_of::<usize>() + 1 + kind_and_bytes(tensor).1.len()
 }
 
-/// Decodes `count` tensors at the start of `bytes`, and advances past them.
-pub(super) fn take_tensors(bytes: &mut &[u8], count: usize) -> Option<Vec<Tensor>> {
+fn kind_and_bytes(tensor: &Tensor) -> (u8, &[u8]) {
+    match &tensor.elements {
+        Elements::Floats(values) => (FLOATS, cast_slice(values)),
+        Elements::Integers(values) => (INTEGERS, cast_slice(values)),
+    }
+}
+
+/// A tensor whose elements are still in the bytes of its message.
+pub(super) struct EncodedTensor<'a> {
+    pub(super) shape: Vec<usize>,
+    has_integers: bool,
+    bytes: &'a [u8],
+}
+
+impl EncodedTensor<'_> {
+    /// Returns the part at this `index` of the first axis, without that axis.
+    pub(super) fn slice(&self, index: usize) -> EncodedTensor<'_> {
+        let length = self.bytes.len() / self.shape[0];
+        let bytes = &self.bytes[index * length..][..length];
+        EncodedTensor { shape: self.shape[1..].to_vec(), bytes, ..*self }
+    }
+
+    pub(super) fn decode(self) -> Tensor {
+        let elements = if self.has_integers {
+            Elements::Integers(
+                self.bytes.as_chunks().0.iter().copied().map(i64::from_ne_bytes).collect(),
+            )
+        } else {
+            Elements::Floats(
+                self.bytes.as_chunks().0.iter().copied().map(f32::from_ne_bytes).collect(),
+            )
+        };
+        Tensor { shape: self.shape, elements }
+    }
+}
+
+/// Decodes untrusted `bytes`. Returns `None` unless they are exactly `count` tensors.
+pub(crate) fn decode(mut bytes: &[u8], count: usize) -> Option<Vec<Tensor>> {
+    let tensors = take_tensors(&mut bytes, count).filter(|_| bytes.is_empty())?;
+    Some(tensors.into_iter().map(EncodedTensor::decode).collect())
+}
+
+/// Finds `count` tensors at the start of `bytes`, and advances past them.
+pub(super) fn take_tensors<'a>(
+    bytes: &mut &'a [u8],
+    count: usize,
+) -> Option<Vec<EncodedTensor<'a>>> {
     (0..count).map(|_| take_tensor(bytes)).collect()
 }
 
-fn take_tensor(bytes: &mut &[u8]) -> Option<Tensor> {
+fn take_tensor<'a>(bytes: &mut &'a [u8]) -> Option<EncodedTensor<'a>> {
     let dimensions = take::<usize>(bytes, 1)?[0];
     if dimensions > AXES_MAX {
         return None;
     }
     let shape = take::<usize>(bytes, dimensions)?;
     let length = shape.iter().try_fold(1, |length: usize, size| length.checked_mul(*size))?;
-    let elements = match take::<u8>(bytes, 1)?[0] {
-        FLOATS => Elements::Floats(take(bytes, length)?),
-        INTEGERS => Elements::Integers(take(bytes, length)?),
+    let kind = take::<u8>(bytes, 1)?[0];
+    let element_bytes = match kind {
+        FLOATS => size_of::<f32>(),
+        INTEGERS => size_of::<i64>(),
         _ => return None,
     };
-    Some(Tensor { shape, elements })
+    let bytes = bytes.split_off(..length.checked_mul(element_bytes)?)?;
+    Some(EncodedTensor { shape, has_integers: kind == INTEGERS, bytes })
 }
 
 pub(super) fn take<T: Pod>(bytes: &mut &[u8], count: usize) -> Option<Vec<T>> {

@@ -2,7 +2,7 @@
 //!
 //! A *head* is what a YOLO model appends to each box: mask coefficients, keypoints or an angle.
 
-use ndarray::{Array2, Array3, ArrayView1, ArrayView2, s};
+use ndarray::{Array2, Array3, ArrayView1, ArrayView2, Axis, s};
 
 use super::bounds::from_center;
 use crate::manifest::{Detector, Layout, Manifest, Role, YoloHead};
@@ -117,14 +117,27 @@ impl Outputs<'_> {
                     add(row, class, sigmoid(*logit))?;
                 }
             }
-            Layout::Yolov5 | Layout::Yolov8 => {
-                let has_objectness = detector.layout == Layout::Yolov5;
-                let first_class = if has_objectness { 5 } else { 4 };
-                self.check_classes(boxes.ncols().saturating_sub(first_class))?;
+            Layout::Yolov5 => {
+                self.check_classes(boxes.ncols().saturating_sub(5))?;
                 for (row, anchor) in boxes.outer_iter().enumerate() {
-                    let (class, probability) = best(anchor.slice(s![first_class..]));
-                    let objectness = if has_objectness { anchor[4] } else { 1.0 };
-                    add(row, class, objectness * probability)?;
+                    let (class, probability) = best(anchor.slice(s![5..]));
+                    add(row, class, anchor[4] * probability)?;
+                }
+            }
+            Layout::Yolov8 => {
+                self.check_classes(boxes.ncols().saturating_sub(4))?;
+                let scores = boxes.slice(s![.., 4..]);
+                // A tensor without anchors may claim any number of classes.
+                if scores.is_empty() {
+                    return Ok(Vec::new());
+                }
+                // In memory, each class follows the other. So all anchors are compared at once.
+                let higher = |best: &f32, next: &f32| if next > best { *next } else { *best };
+                let highest = scores.fold_axis(Axis(1), f32::MIN, higher);
+                for (row, probability) in highest.into_iter().enumerate() {
+                    if probability > threshold {
+                        add(row, best(scores.row(row)).0, probability)?;
+                    }
                 }
             }
             Layout::EndToEnd | Layout::UltralyticsDetr | Layout::Torchvision | Layout::DFine => {

@@ -7,10 +7,9 @@ use std::io::{self, Read as _};
 
 use dlc_client::ErrorKind;
 use dlc_datasets::{Lookup, SavedTable};
-use dlc_evaluation::Thumbnails;
 use dlc_evaluation::report::render_gallery;
 use dlc_evaluation::tile::{Tile, predictions};
-use dlc_image::isolated;
+use dlc_evaluation::{Picture, Thumbnails};
 use dlc_model::postprocess;
 use dlc_model::postprocess::class_names::ClassNames;
 use dlc_storage::{ShareError, Shares};
@@ -98,7 +97,7 @@ struct NotedImages {
 }
 
 impl Thumbnails for NotedImages {
-    fn thumbnail(&mut self, _: &RowImage, side: u32) -> Option<Vec<u8>> {
+    fn picture(&mut self, _: &RowImage, _: u32) -> Option<Picture> {
         let RowNotes { image, column, .. } = self.notes.next()?;
         let (place, path) = image?;
         let detected = Some(match place {
@@ -109,7 +108,7 @@ impl Thumbnails for NotedImages {
         let selection = Selection { detected, column, ..Selection::default() };
         let image = RowImage::of_dataset(path.strip_prefix('/')?);
         let content = self.lookup.read(&self.shares, "/", selection.into(), &image).ok()?;
-        isolated::thumbnail(&content, side).ok()
+        Some(Picture::File(content))
     }
 }
 

@@ -34,7 +34,7 @@ pub use self::parts::{PartDecoder, decode_tables_with, find_model, find_writers}
 pub use self::results::{IfIncomplete, JobResults, await_summary, results, rows_so_far};
 pub use self::rows::Rows;
 pub use self::snapshot::{PartId, Snapshot, read_classes};
-pub use self::thumbnails::{has_expired, local_thumbnail, thumbnail};
+pub use self::thumbnails::{has_expired, read_local_image, thumbnail};
 use crate::datasets::TemporaryDataset;
 use crate::failover::Failover;
 use crate::registry::RegistryError;

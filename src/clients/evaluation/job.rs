@@ -7,17 +7,25 @@ use dlc_types::row::{Row, RowImage};
 use crate::metrics::TooManyClasses;
 use crate::summary::Origin;
 
+/// An image that a page shows.
+pub enum Picture {
+    /// The image's file, which is untrusted.
+    File(Vec<u8>),
+    /// A JPEG of the requested size.
+    Thumbnail(Vec<u8>),
+}
+
 /// The images that a page shows.
 pub trait Thumbnails {
-    /// Returns the `image` of a row as a JPEG whose longer side has `side` pixels, or `None` if
-    /// it has changed or cannot be read.
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>>;
+    /// Returns the `image` of a row, or `None` if it has changed or cannot be read. The page needs
+    /// `side` pixels on the longer side.
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture>;
 }
 
 /// Without images, a page shows their names.
 impl<T: Thumbnails> Thumbnails for Option<T> {
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
-        self.as_mut()?.thumbnail(image, side)
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture> {
+        self.as_mut()?.picture(image, side)
     }
 }
 

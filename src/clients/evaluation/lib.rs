@@ -28,7 +28,7 @@ mod summary;
 mod tests;
 pub mod tile;
 
-pub use self::job::{EndedJob, EvaluationError, Thumbnails};
+pub use self::job::{EndedJob, EvaluationError, Picture, Thumbnails};
 pub use self::overlap::Overlap;
 pub use self::score::{NoScore, Score};
 pub use self::summary::{Classes, Obstacle, Origin, RowsSummary};

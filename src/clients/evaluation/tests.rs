@@ -29,8 +29,8 @@ impl EndedJob for Vec<Row> {
 }
 
 impl crate::Thumbnails for Vec<Row> {
-    fn thumbnail(&mut self, _: &RowImage, _: u32) -> Option<Vec<u8>> {
-        Some(Vec::new())
+    fn picture(&mut self, _: &RowImage, _: u32) -> Option<crate::Picture> {
+        Some(crate::Picture::Thumbnail(Vec::new()))
     }
 }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::convert::{ConvertError, convert};
 use crate::decode::{Format, decode_for};
-use crate::encode::to_jpeg;
+use crate::encode::to_thumbnail;
 use crate::error::ImageError;
 use crate::geometry::Geometry;
 use crate::heif::HeifError;
@@ -33,7 +33,6 @@ pub const WORKLOAD: &str = "decode";
 const THUMBNAIL_SIDE_MAX: u32 = 2_048;
 /// A small image is enlarged up to this side, so that a map can be painted on it.
 const ENLARGED_SIDE_MAX: u32 = 640;
-pub(crate) const THUMBNAIL_QUALITY: u8 = 80;
 
 /// The sandboxes that no thread is using.
 static IDLE: Mutex<Vec<OnDemandSandbox>> = Mutex::new(Vec::new());
@@ -183,7 +182,7 @@ pub fn thumbnail(file: &[u8], side: u32) -> Result<Vec<u8>, DecodeError> {
         Samples::Pixels(channels) => from_pixels(channels, size, bytes.into()),
         Samples::Floats => None,
     };
-    Ok(to_jpeg(image.ok_or(SandboxError::MalformedMessage)?, THUMBNAIL_QUALITY))
+    Ok(to_thumbnail(&image.ok_or(SandboxError::MalformedMessage)?))
 }
 
 /// Describes the thumbnail with the longer `side` of an image of this size.

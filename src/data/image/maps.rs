@@ -4,8 +4,7 @@ use std::io::Write as _;
 
 use image::{DynamicImage, ImageFormat};
 
-use crate::encode::to_jpeg;
-use crate::isolated::THUMBNAIL_QUALITY;
+use crate::encode::to_thumbnail;
 
 /// The bit depth of the values of a segmentation or depth map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +13,15 @@ pub enum Bits {
     Eight,
     /// Values up to 65,535.
     Sixteen,
+}
+
+/// What the values of a map are, which decides how hard they are compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Values {
+    /// Classes come in long runs, which compress quickly.
+    Classes,
+    /// Opacities and depths would take five times as long at the default level, which saves little.
+    Levels,
 }
 
 /// Encodes a segmentation or depth map of this width and height as a PNG. `fill_line` is called
@@ -30,6 +38,7 @@ pub enum Bits {
 pub fn encode<E>(
     (width, height): (u32, u32),
     bits: Bits,
+    values: Values,
     mut fill_line: impl FnMut(usize, &mut [u16]) -> Result<(), E>,
 ) -> Result<Vec<u8>, E> {
     let mut file = Vec::new();
@@ -38,6 +47,9 @@ pub fn encode<E>(
         Bits::Eight => png::BitDepth::Eight,
         Bits::Sixteen => png::BitDepth::Sixteen,
     });
+    if values == Values::Levels {
+        encoder.set_deflate_compression(png::DeflateCompression::Level(1));
+    }
     // Most lines nearly equal the line above, so their differences compress well.
     encoder.set_filter(png::Filter::Up);
     const INFALLIBLE: &str = "the sides are valid, and writing to a Vec cannot fail";
@@ -102,6 +114,6 @@ impl Map {
             let value = self.values[line * self.width as usize + nearest(x, width, self.width)];
             pixel.0 = shade([x, y], pixel.0, value);
         }
-        Some(to_jpeg(image.into(), THUMBNAIL_QUALITY))
+        Some(to_thumbnail(&image.into()))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use dlc_evaluation::Thumbnails;
+use dlc_evaluation::{Picture, Thumbnails};
 use dlc_os::terminal::notice;
 use dlc_types::parts::Identity;
 use dlc_types::row::RowImage;
@@ -25,16 +25,16 @@ pub(super) enum ReportImages {
 }
 
 impl Thumbnails for ReportImages {
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture> {
         match self {
             ReportImages::Nowhere => None,
-            ReportImages::Named(images) => images.thumbnail(image, side),
+            ReportImages::Named(images) => images.picture(image, side),
             ReportImages::Recorded(images, _) if image.is_versioned() => {
-                images.thumbnail(image, side)
+                images.picture(image, side)
             }
             ReportImages::Recorded(images, versions) => {
                 let identity = *versions.get(&image.file)?;
-                images.thumbnail(&RowImage::of_table(&image.file, identity), side)
+                images.picture(&RowImage::of_table(&image.file, identity), side)
             }
         }
     }

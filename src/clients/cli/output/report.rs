@@ -5,7 +5,9 @@ use std::io::Write as _;
 use dlc_client::registry::training::find_training;
 use dlc_client::{Client, jobs};
 use dlc_evaluation::Overlap;
-use dlc_evaluation::{EndedJob, EvaluationError, Obstacle, RowsSummary, Thumbnails, report};
+use dlc_evaluation::{
+    EndedJob, EvaluationError, Obstacle, Picture, RowsSummary, Thumbnails, report,
+};
 use dlc_messages::results::ResultSummary;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::progress;
@@ -88,12 +90,15 @@ impl EndedJob for StoredJob<'_> {
 }
 
 impl Thumbnails for StoredJob<'_> {
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture> {
         if self.summary.spec.temporary_dataset().is_some() {
             // The uploaded images were deleted when the job ended, so read the local original.
             // Such a job has no table, so it has computed each row itself.
-            return jobs::local_thumbnail(&self.summary.spec.dataset, &image.file, side);
+            return jobs::read_local_image(&self.summary.spec.dataset, &image.file)
+                .map(Picture::File);
         }
-        jobs::thumbnail(self.client, &self.summary.location, image, side).ok()
+        jobs::thumbnail(self.client, &self.summary.location, image, side)
+            .ok()
+            .map(Picture::Thumbnail)
     }
 }

@@ -30,10 +30,9 @@ pub fn thumbnail(
     }
 }
 
-/// Creates a JPEG thumbnail of `file` in `dataset`, the local directory or glob from which a job's
-/// images were uploaded. Returns `None` if the file cannot be read or decoded. A server must not
-/// call this function, because it reads outside the directories of `--share`.
-pub fn local_thumbnail(dataset: &str, file: &str, side: u32) -> Option<Vec<u8>> {
+/// Reads `file` in `dataset`, the local directory or glob from which a job's images were uploaded.
+/// A server must not call this function, because it reads outside the directories of `--share`.
+pub fn read_local_image(dataset: &str, file: &str) -> Option<Vec<u8>> {
     let (root, _) = split_root(dataset)?;
     let is_below = Path::new(file).components().all(|part| matches!(part, Component::Normal(_)));
     let path = Path::new(&root).join(file);
@@ -41,7 +40,7 @@ pub fn local_thumbnail(dataset: &str, file: &str, side: u32) -> Option<Vec<u8>> 
     if !is_below || !metadata.is_file() || metadata.len() > UNCONVERTED_BYTES_MAX {
         return None;
     }
-    isolated::thumbnail(&std::fs::read(path).ok()?, side).ok()
+    std::fs::read(path).ok()
 }
 
 /// Returns whether the image `file` was uploaded only for its job, and has been deleted since. All

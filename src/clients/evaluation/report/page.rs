@@ -1,9 +1,13 @@
 //! What all reports share: each is a self-contained HTML file without scripts.
 
-use askama::Template;
-use dlc_os::progress;
+use std::iter;
 
-use crate::job::Thumbnails;
+use askama::Template;
+use dlc_image::isolated;
+use dlc_os::progress;
+use rayon::prelude::*;
+
+use crate::job::{Picture, Thumbnails};
 use crate::summary::RowsSummary;
 use crate::tile::{Figure, Palette, READABLE_SIDE, Size, Thumbnail, Tile};
 
@@ -12,6 +16,10 @@ pub(super) const STYLE: &str = include_str!("../web/report.css");
 pub(super) const SIDE_MIN: u32 = 256;
 /// The pixels of all thumbnails of a section, which take about 3 MB: 48 get a side of 640.
 const SECTION_PIXELS: usize = 48 * 640 * 640;
+/// The number of files that are in memory at once, which also bounds the number of sandboxes.
+const PICTURES_AT_ONCE: usize = 8;
+/// No further file is read while those in memory have this size.
+const BYTES_AT_ONCE: usize = 64 << 20;
 
 /// What a report says before its first section.
 pub(super) struct Head<'a> {
@@ -46,14 +54,47 @@ pub(super) fn draw_at(
     size: Size,
     side: u32,
 ) -> Vec<Figure> {
-    let mut thumbnail_of = |tile: &Tile| match images.thumbnail(tile.image(), side) {
-        Some(jpeg) => Thumbnail::Jpeg(tile.paint(jpeg)),
-        None => Thumbnail::Missing,
-    };
+    let mut thumbnails = make_thumbnails(images, tiles, side).into_iter();
+    let mut thumbnail_of = |_: &Tile| thumbnails.next().expect("each picture has a thumbnail");
     let mut palette = Palette::default();
-    let mut figures = Vec::new();
-    for tile in progress::files(tiles.len() as u64, "report").wrap_iter(tiles.iter()) {
-        figures.push(Figure::new(tile, &mut thumbnail_of, size, &mut palette));
+    tiles.iter().map(|tile| Figure::new(tile, &mut thumbnail_of, size, &mut palette)).collect()
+}
+
+/// Returns the thumbnail of each tile that has a picture, each followed by those of its neighbors.
+/// The images are read in that order, and decoded in sandboxes on all cores.
+fn make_thumbnails(images: &mut impl Thumbnails, tiles: &[Tile], side: u32) -> Vec<Thumbnail> {
+    let all_tiles = tiles.iter().flat_map(|tile| iter::once(tile).chain(tile.neighbors()));
+    let shown = Vec::from_iter(all_tiles.filter(|tile| tile.has_picture()));
+    let bar = progress::files(shown.len() as u64, "report");
+    let mut thumbnails = Vec::with_capacity(shown.len());
+    while thumbnails.len() < shown.len() {
+        let group = &shown[thumbnails.len()..];
+        let pictures = read_some(images, group, side);
+        thumbnails.par_extend(pictures.into_par_iter().zip(group).map(|(picture, tile)| {
+            let jpeg = picture.and_then(|picture| match picture {
+                Picture::File(file) => isolated::thumbnail(&file, side).ok(),
+                Picture::Thumbnail(jpeg) => Some(jpeg),
+            });
+            jpeg.map_or(Thumbnail::Missing, |jpeg| Thumbnail::Jpeg(tile.paint(jpeg)))
+        }));
+        bar.set_position(thumbnails.len() as u64);
     }
-    figures
+    thumbnails
+}
+
+/// Reads the pictures of the first `tiles`, as many as are decoded at once.
+fn read_some(images: &mut impl Thumbnails, tiles: &[&Tile], side: u32) -> Vec<Option<Picture>> {
+    let mut pictures = Vec::new();
+    let mut bytes = 0;
+    for tile in tiles.iter().take(PICTURES_AT_ONCE) {
+        let picture = images.picture(tile.image(), side);
+        if let Some(Picture::File(file)) = &picture {
+            bytes += file.len();
+        }
+        pictures.push(picture);
+        if bytes >= BYTES_AT_ONCE {
+            break;
+        }
+    }
+    pictures
 }

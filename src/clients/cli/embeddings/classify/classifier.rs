@@ -6,7 +6,7 @@ use dlc_client::{Client, registry};
 use dlc_datasets::{Match, Matcher};
 use dlc_evaluation::Overlap;
 use dlc_evaluation::{
-    Classes, EndedJob, EvaluationError, Obstacle, RowsSummary, Thumbnails, report,
+    Classes, EndedJob, EvaluationError, Obstacle, Picture, RowsSummary, Thumbnails, report,
 };
 use dlc_model::manifest::Manifest;
 use dlc_model::postprocess::classification::{self, LabelSet};
@@ -215,7 +215,7 @@ impl EndedJob for ReportRows<'_> {
 }
 
 impl Thumbnails for ReportRows<'_> {
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
-        self.images.thumbnail(image, side)
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture> {
+        self.images.picture(image, side)
     }
 }

@@ -1,10 +1,10 @@
 //! Chooses the images of the report of `duplicates`, and finds them in the tables' datasets.
 
-use dlc_evaluation::Thumbnails;
 use dlc_evaluation::report::{
     GROUPS_SHOWN_MAX, Hit, MEMBERS_SHOWN_MAX, NEAR_PAIRS_SHOWN, OUTLIERS_SHOWN, ShownGroup,
     render_duplicates,
 };
+use dlc_evaluation::{Picture, Thumbnails};
 use dlc_types::row::RowImage;
 
 use super::DuplicatesArguments;
@@ -28,9 +28,9 @@ struct Images {
 }
 
 impl Thumbnails for Images {
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture> {
         let images = if self.is_own.next()? { &mut self.own } else { &mut self.other };
-        images.thumbnail(image, side)
+        images.picture(image, side)
     }
 }
 

@@ -14,7 +14,7 @@ use dlc_client::ErrorKind;
 use dlc_datasets::{Match, RecordedJob, SavedTable, SavedTableError, TableModelError};
 use dlc_evaluation::metrics::CLASSES_MAX;
 use dlc_evaluation::{
-    Classes, EndedJob, EvaluationError, Obstacle, Origin, RowsSummary, Thumbnails,
+    Classes, EndedJob, EvaluationError, Obstacle, Origin, Picture, RowsSummary, Thumbnails,
 };
 use dlc_model::postprocess::{classification, detection};
 use dlc_os::progress;
@@ -236,8 +236,8 @@ impl EndedJob for TableRows {
 impl Thumbnails for TableRows {
     /// A stranger's table may name any of the user's images. But only the rows that match the
     /// dataset are visited, so a report shows no other image.
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
-        self.dataset.as_mut().filter(|_| self.is_dataset_named)?.thumbnail(image, side)
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture> {
+        self.dataset.as_mut().filter(|_| self.is_dataset_named)?.picture(image, side)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use dlc_client::ErrorKind;
 use dlc_datasets::{GroundTruth, GroundTruthError, RecordedJob, SavedTable, Shards};
-use dlc_evaluation::Thumbnails;
+use dlc_evaluation::{Picture, Thumbnails};
 use dlc_os::progress;
 use dlc_os::terminal::notice;
 use dlc_storage::RootError;
@@ -159,8 +159,8 @@ fn list_truth(name: &str, images: &DatasetImages) -> Result<GroundTruth, Unreada
 }
 
 impl Thumbnails for LabelledDataset {
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
-        self.images.thumbnail(image, side)
+    fn picture(&mut self, image: &RowImage, side: u32) -> Option<Picture> {
+        self.images.picture(image, side)
     }
 }
 

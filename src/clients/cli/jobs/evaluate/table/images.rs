@@ -1,13 +1,12 @@
 //! The images of a report about a table. This process reads them with the rights of a temporary
-//! node, and decodes them in a sandbox.
+//! node.
 
 use std::sync::Arc;
 
 use dlc_client::ErrorKind;
 use dlc_client::jobs::Unshared;
 use dlc_datasets::{Lookup, Source};
-use dlc_evaluation::Thumbnails;
-use dlc_image::isolated;
+use dlc_evaluation::{Picture, Thumbnails};
 use dlc_storage::{RootError, ShareError, Shares};
 use dlc_types::row::RowImage;
 use dlc_types::source::selection::{Selection, split_root};
@@ -74,14 +73,14 @@ impl DatasetImages {
 }
 
 impl Thumbnails for DatasetImages {
-    fn thumbnail(&mut self, image: &RowImage, side: u32) -> Option<Vec<u8>> {
+    fn picture(&mut self, image: &RowImage, _: u32) -> Option<Picture> {
         let selection = self.selection.get_or_insert_with(|| {
             let detected = self.source.clone().detect_format();
             detected.as_ref().unwrap_or(&self.source).selection().clone()
         });
         let selection = selection.clone();
         let content = self.lookup.read(&self.shares, &self.root, selection, image).ok()?;
-        isolated::thumbnail(&content, side).ok()
+        Some(Picture::File(content))
     }
 }
 

@@ -92,6 +92,8 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     let later = manifest.replace(r#""version": 6"#, r#""version": 7"#);
     fs::write(table.join("_manifest.json"), later).unwrap();
     assert!(run(&[], 1).contains("its manifest has version 7"));
+    let reader = dlc(home, &["evaluate", table.to_str().unwrap()]).output().unwrap();
+    assert!(text(&reader.stderr).contains("its manifest has version 7"), "{reader:?}");
     fs::write(table.join("_manifest.json"), manifest).unwrap();
     fs::write(table.join("notes.txt"), "mine").unwrap();
     assert!(run(&[], 1).contains("contains notes.txt"));

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from conftest import COLORS
 from numbered_images import infer_command, png, read_rows, write_number_model
+from tiny_models import write_embedder
 
 import dlc
 
@@ -312,6 +313,19 @@ def test_python_warns_of_changed_but_not_of_vanished_inputs_if_the_table_appends
     Path("images/0.png").write_bytes(png(3) + b"longer")
     with pytest.warns(dlc.StaleRowsWarning, match="new path.*0.png"):
         assert infer("images").stale == 1
+
+
+def test_readers_refuse_a_manifest_of_a_newer_release():
+    write_embedder("vectors/model.onnx")
+    write_images("images", 1, 2)
+    dlc.infer("vectors/model.onnx", "images", out="table/")
+    Path("table/_manifest.json").write_text('{"version": 7, "complete": "another type"}')
+    with pytest.raises(dlc.InvalidInputError, match="newer release"):
+        dlc.open_table("table")
+    with pytest.raises(dlc.DlcError, match="version 7"):
+        dlc.duplicates("table", threshold=0.9)
+    with pytest.raises(dlc.DlcError, match="version 7"):
+        dlc.train("kinds", "table")
 
 
 def test_python_reads_only_the_parts_of_a_complete_manifest():

@@ -86,7 +86,7 @@ def duplicates(
         out = scratch / "duplicates.parquet"
         arguments = ["duplicates", *options, f"--out={out}", "--", table_argument(table, scratch)]
         _command.run(arguments, progress=progress)
-        return pq.read_table(out).drop_columns("error")
+        return pq.ParquetFile(out).read().drop_columns("error")
 
 
 def train(

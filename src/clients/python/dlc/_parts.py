@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
     from ._cluster import PathLike
 
+# The newest version of `_manifest.json`, as in src/FORMATS.md.
+_VERSION = 6
+
 
 def open_table(table: PathLike) -> pyarrow.dataset.Dataset:
     """Opens the directory, `s3://` prefix or Parquet file that `out` has named.
@@ -25,7 +28,7 @@ def open_table(table: PathLike) -> pyarrow.dataset.Dataset:
 
     Raises:
         NotFoundError: There is no such table.
-        InvalidInputError: The manifest is damaged, or one of its parts is missing.
+        InvalidInputError: The manifest is damaged or of a newer release, or a part is missing.
     """
     import pyarrow.dataset as ds
     from pyarrow import fs
@@ -51,9 +54,13 @@ def _read_manifest(store: pyarrow.fs.FileSystem, path: str | None) -> dict[str, 
         return {}
     try:
         with store.open_input_stream(path) as file:
-            return dict(json.load(file))
+            manifest = dict(json.load(file))
+        is_newer = manifest.get("version", 0) > _VERSION
     except (TypeError, ValueError) as error:
         raise InvalidInputError(f"{path} is damaged: restore it, or delete it") from error
+    if is_newer:
+        raise InvalidInputError(f"{path} is of a newer release: upgrade dlc")
+    return manifest
 
 
 def _choose_parts(table: str, manifest: dict[str, Any], paths: dict[str, str]) -> list[str]:

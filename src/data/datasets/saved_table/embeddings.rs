@@ -14,7 +14,7 @@ use dlc_tables::part::PartIndex;
 use dlc_types::source::address::is_in_bucket;
 
 use super::files::{is_single_file, open_store};
-use super::manifest::Manifest;
+use super::manifest::{Manifest, ManifestError};
 use super::{Fault, SavedFile, SavedTable, SavedTableError, is_part};
 
 /// The maximum number of threads for row groups, and for parts. A thread holds a whole part, which
@@ -40,8 +40,14 @@ impl SavedTable {
     /// Returns whether `name` is a Parquet table with the column `embedding`. A damaged directory
     /// of parts counts too, so that the caller opens it and reports the damage.
     pub fn has_embeddings(name: &str) -> bool {
-        let has_manifest =
-            || open_store(name).is_ok_and(|store| matches!(Manifest::read(&*store), Ok(Some(_))));
+        let has_manifest = || {
+            open_store(name).is_ok_and(|store| {
+                matches!(
+                    Manifest::read(&*store),
+                    Ok(Some(_)) | Err(ManifestError::UnknownVersion(_))
+                )
+            })
+        };
         let is_parquet = |path: &Path| TableFormat::of_path(path) == Ok(TableFormat::Parquet);
         let may_be_table = if is_single_file(name) {
             is_parquet(name.as_ref())

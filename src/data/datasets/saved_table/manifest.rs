@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use dlc_tables::MANIFEST_VERSION;
 use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
 use dlc_types::parts::{DestinationFile, VanishedWarning};
@@ -19,7 +20,18 @@ pub(crate) enum ManifestError {
     #[error("_manifest.json: {0}")]
     Unreadable(SourceError),
     #[error("_manifest.json is malformed ({0}): restore it, or delete it and run `infer` again")]
-    Malformed(serde_json::Error),
+    Malformed(#[from] serde_json::Error),
+    #[error(
+        "its manifest has version {0}, but this program reads version {MANIFEST_VERSION}: use \
+         release 0.{0} of dlc, or a newer one"
+    )]
+    UnknownVersion(u32),
+}
+
+#[derive(Deserialize)]
+struct Header {
+    #[serde(default)]
+    version: u32,
 }
 
 #[derive(Deserialize)]
@@ -69,11 +81,19 @@ impl Manifest {
     /// Reads the manifest of the directory `store`, if it has one.
     pub(super) fn read(store: &dyn Store) -> Result<Option<Manifest>, ManifestError> {
         let path = RelativePath(DestinationFile::Manifest.to_string().as_bytes().into());
-        match store.read_whole(&path, BYTES_MAX) {
-            Ok(content) => json::parse(&content, JsonKind::Table).map_err(ManifestError::Malformed),
-            Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => Ok(None),
-            Err(cause) => Err(ManifestError::Unreadable(cause)),
+        let content = match store.read_whole(&path, BYTES_MAX) {
+            Ok(content) => content,
+            Err(SourceError::File(FileError::Missing | FileError::ObjectMissing)) => {
+                return Ok(None);
+            }
+            Err(cause) => return Err(ManifestError::Unreadable(cause)),
+        };
+        // The version comes first, because a later release may have other fields.
+        let Header { version } = json::parse(&content, JsonKind::Table)?;
+        if version > MANIFEST_VERSION {
+            return Err(ManifestError::UnknownVersion(version));
         }
+        Ok(Some(json::parse(&content, JsonKind::Table)?))
     }
 
     pub(super) fn vanished_warning(&self) -> Option<VanishedWarning> {

@@ -18,7 +18,8 @@ use crate::table::Table;
 use crate::table::table_lease::TableLeaseRecord;
 
 const FORMAT: &str = "dlc-parts";
-pub(crate) const VERSION: u32 = 6;
+/// The version of the manifests that this release writes.
+pub const VERSION: u32 = 6;
 
 /// What a writer reads of a manifest.
 #[derive(Deserialize)]

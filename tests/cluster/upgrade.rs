@@ -19,7 +19,7 @@ use test_support::{Cluster, Process, TIMEOUT, dlc, keyring, root, skipped, wait_
 
 /// Tables and jobs store the absolute paths of their datasets, so all archives belong here.
 const DIRECTORY: &str = "/tmp/dlc-formats";
-const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
+const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
 const NODE: &str = "n1";
 const IMAGES: u32 = 8;
 /// The number of the model's classes: one for each pixel column of an image.

@@ -24,7 +24,7 @@ FAILPOINT_TESTS := $(CARGO) test $(PROFILE) --package dlc-sim --package dlc-raft
 # The tier of tests/slow.txt that `make test` runs.
 TIER := fast
 TEST_THREADS = $(shell echo $$((4 * $$(nproc 2>/dev/null || echo 1))))
-BENCHMARKS := bench-pytorch bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
+BENCHMARKS := bench-features bench-pytorch bench-peers bench-scale bench-membership bench-sdfs bench-takeover bench-jobs
 # The demo and the tests on real processes start the executables in this directory.
 export DLC_BIN = $(abspath $(BIN))
 
@@ -103,7 +103,7 @@ gpu-test: build data-flowers ## checks a GPU's rows in both precisions; DEVICE=c
 	@"$$(tests/support/environment.sh models)/bin/python" -B tests/gpu.py $(or $(DEVICE),cuda) \
 		$(or $(IMAGES),data/flowers) $(or $(MODEL),facebook/dinov2-small microsoft/resnet-50)
 
-bench: ## runs all benchmarks but gpu, for hours and as root; SUITE=list shows each of them
+bench: ## runs all benchmarks but gpu, for two hours and as root; SUITE=list shows each of them
 ifdef SUITE
 bench: bench-$(SUITE)
 else
@@ -222,13 +222,16 @@ test-platforms: dist data #: installs and tests against Slurm, Compose, Kubernet
 # `ip`, `tc` and `nft` are there.
 bench-scale bench-membership: export PATH := $(PATH):/usr/sbin:/sbin
 
-bench-jobs: build models data #: accuracy, feeding, fairness and repeated runs; PARTS= (accuracy stages feed also large-node fairness shards embeddings duplicates lease-holder rerun many-rows many-parts table-rows throttling), NODES=, ROUNDS=, ROWS=
+bench-features: build data-flowers #: each feature through each interface, beside a script; PARTS= (small large; classification multi-label embedding raw detection segmentation matting depth rerun search train label duplicates accuracy map report), ROUNDS=, WORK=DIR
+	@tests/bench/features/run.sh $(PARTS)
+
+bench-jobs: build models data #: feeding, fairness and repeated runs; PARTS= (stages feed large-node fairness rerun many-parts table-rows), NODES=, ROUNDS=, ROWS=
 	@$(WITH_MINIO) $(CARGO) run --quiet $(FLAGS) --example bench-jobs
 
-bench-peers: build data #: dlc, Ray Data, Daft and a plain script on the same images; PARTS= (digits small camera free free-500 free-shards first-row urls prompts engines-free engines-small one-call baseline worker-killed head-killed two-jobs), ROUNDS=, SIZE=
+bench-peers: build data #: dlc, Ray Data, Daft and a plain script on the same images; PARTS= (small free free-shards prompts engines worker-killed head-killed), ROUNDS=, SIZE=
 	@$(WITH_MINIO) tests/bench/peers/run.sh $(PARTS)
 
-bench-pytorch: build data-flowers #: dlc, a PyTorch loop and OpenVINO with the same models from the hub, and the cost of a start; PARTS= (start resnet50 vit dinov2 detr), ROUNDS=, SIZE=
+bench-pytorch: build data-flowers #: dlc, a PyTorch loop and OpenVINO with the same models from the hub; PARTS= (resnet50 dinov2 detr), ROUNDS=, SIZE=
 	@"$$(tests/support/environment.sh models)/bin/python" -B -u tests/bench/peers/hub_models.py $(PARTS)
 
 bench-gpu: build #: dlc and PyTorch scripts on an NVIDIA GPU, in float16; PARTS= (resnet50 vit-b16 dinov2-small clip-l14; also camera four-cores), SIZE=, WORK=DIR, PYTHON= (needs torch for CUDA, torchvision, transformers and pyarrow)
@@ -241,7 +244,7 @@ bench-sdfs: build #: SDFS, compared with the speed of the disk; PARTS= (files re
 bench-scale: build #: speedup and traffic on up to 20 simulated machines; PARTS= (in-place busy traffic gpus), SLOWDOWN= (needs root, tc and cc)
 	@$(CARGO) run --quiet $(FLAGS) --example bench-scale
 
-bench-takeover: build models data #: time to recover after one of seven nodes fails while jobs run; PARTS= (none killed stopped worker-killed), ROUNDS=
+bench-takeover: build models data #: time to recover after the coordinator of seven nodes fails while jobs run; PARTS= (killed stopped), ROUNDS=
 	@$(CARGO) run --quiet $(FLAGS) --example bench-takeover
 
 bench-membership: build #: failure detection time, false removals and idle traffic; PARTS= (stopped cut loss traffic), ROUNDS=

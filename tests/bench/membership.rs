@@ -2,7 +2,7 @@
 //! all other members know of the failure.
 //!
 //! One node, or three neighbours on the ring, are `stopped`, or their links are `cut`
-//! between network namespaces. `ROUNDS` (default 12) is the number of failures of each kind.
+//! between network namespaces. `ROUNDS` (default 5) is the number of failures of each kind.
 //! `PARTS` selects from these two, `loss` (guarantee P2) and `traffic`.
 
 use std::collections::BTreeSet;
@@ -62,7 +62,7 @@ fn measure(cluster: &mut Cluster, name: &str, failure: Failure) {
             cluster.wait_for_members(NODES);
             seconds
         };
-        let times: Vec<f64> = (0..env_number("ROUNDS", 12)).map(&mut round).collect();
+        let times: Vec<f64> = (0..env_number("ROUNDS", 5)).map(&mut round).collect();
         record_spread(&format!("membership.{name}.{label}"), &times, "s");
     }
 }

@@ -1,8 +1,8 @@
-//! `make bench SUITE=takeover`: failover time of ten jobs on seven real nodes after the coordinator or a
-//! worker fails.
+//! `make bench SUITE=takeover`: failover time of ten jobs on seven real nodes after the coordinator
+//! fails.
 //!
-//! `ROUNDS` (default 12) is the number of failures of each kind. `PARTS` selects from `none`,
-//! `killed`, `stopped` and `worker-killed`.
+//! `ROUNDS` (default 5) is the number of failures of each kind. `PARTS` selects from `killed` and
+//! `stopped`.
 
 mod recovery;
 
@@ -11,11 +11,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use test_support::digits::{Split, write_digits};
-use test_support::measurements::env_number;
+use test_support::measurements::{env_number, record_spread};
 use test_support::parts::run_parts;
 use test_support::{Cluster, Failure};
 
-use crate::recovery::Recovery;
+use crate::recovery::time_outage;
 
 const NODES: usize = 7;
 /// The number of inputs of each job: the whole MNIST training set.
@@ -25,26 +25,14 @@ const JOBS: usize = 10;
 const BATCH: &str = "2";
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The node that fails.
-#[derive(Clone, Copy)]
-enum Victim {
-    Coordinator,
-    Worker,
-    /// No node fails. This control experiment shows how much the rate varies by itself.
-    Nobody,
-}
-
 fn main() -> ExitCode {
-    use Victim::{Coordinator, Nobody, Worker};
     run_parts(&[
-        ("none", |dir| run(dir, "none", Nobody, Failure::Killed)),
-        ("killed", |dir| run(dir, "killed", Coordinator, Failure::Killed)),
-        ("stopped", |dir| run(dir, "stopped", Coordinator, Failure::Stopped)),
-        ("worker-killed", |dir| run(dir, "worker-killed", Worker, Failure::Killed)),
+        ("killed", |dir| run(dir, "killed", Failure::Killed)),
+        ("stopped", |dir| run(dir, "stopped", Failure::Stopped)),
     ])
 }
 
-fn run(dir: &Path, name: &str, victim: Victim, failure: Failure) {
+fn run(dir: &Path, name: &str, failure: Failure) {
     if write_digits(dir, Split::Training, INPUTS).is_none() {
         return;
     }
@@ -52,31 +40,25 @@ fn run(dir: &Path, name: &str, victim: Victim, failure: Failure) {
     cluster.ok("n1", &["train", "lenet"]);
     cluster.ok("n1", &["upload_data", "digit.png", &INPUTS.to_string()]);
     let mut jobs = 0;
-    let rounds =
-        (0..env_number("ROUNDS", 12)).map(|_| round(&mut cluster, victim, failure, &mut jobs));
-    let rounds: Vec<Recovery> = rounds.collect();
+    let rounds = (0..env_number("ROUNDS", 5)).map(|_| round(&mut cluster, failure, &mut jobs));
+    let rounds: Vec<f64> = rounds.collect();
     end_jobs(&cluster, "n1", jobs);
-    Recovery::record(&format!("takeover.{name}"), &rounds);
+    record_spread(&format!("takeover.{name}"), &rounds, "s");
 }
 
-/// Injects one failure and repairs it.
-fn round(cluster: &mut Cluster, victim: Victim, failure: Failure, jobs: &mut u64) -> Recovery {
+/// Injects one failure and repairs it. Returns the seconds until the jobs had new rows.
+fn round(cluster: &mut Cluster, failure: Failure, jobs: &mut u64) -> f64 {
     let names: Vec<String> = cluster.nodes.keys().cloned().collect();
     keep_jobs_running(cluster, &names[0], jobs);
     let leader = cluster.coordinator(&names[0]).expect("a coordinator");
-    let others: Vec<&String> = names.iter().filter(|name| **name != leader).collect();
-    let observer = cluster.nodes[others[0]].addr;
-    let victim = match victim {
-        Victim::Worker => others[others.len() - 1],
-        Victim::Coordinator => &leader,
-        Victim::Nobody => return Recovery::measure(observer, || {}),
-    };
-    let recovery = Recovery::measure(observer, || cluster.fail(victim, failure));
-    cluster.recover(victim, failure);
+    let observer = names.iter().find(|name| **name != leader).expect("a standby");
+    let observer = cluster.nodes[observer].addr;
+    let seconds = time_outage(observer, || cluster.fail(&leader, failure));
+    cluster.recover(&leader, failure);
     cluster.wait_for_members(NODES);
     // Let the restored node load the model and become a standby.
     std::thread::sleep(Duration::from_secs(2));
-    recovery
+    seconds
 }
 
 /// Starts a new set of jobs if a running one has at most 60 % of its inputs left.

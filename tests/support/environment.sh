@@ -27,6 +27,6 @@ data) python_environment python-tests tests/python/requirements.txt ;;
 models) borrowing_environment model-tests tests/models/requirements.txt ;;
 transformers4) borrowing_environment transformers4 tests/models/transformers4-requirements.txt ;;
 keras) python_environment keras tests/models/keras-requirements.txt ;;
-img2dataset) python_environment img2dataset tests/bench/peers/img2dataset-requirements.txt ;;
+img2dataset) python_environment img2dataset tests/reference/img2dataset-requirements.txt ;;
 *) fail "there is no environment $1" "Choose data, models, transformers4, keras or img2dataset." ;;
 esac

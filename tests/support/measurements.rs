@@ -6,14 +6,13 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::Command;
 use std::str::FromStr;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::Value;
 
 use crate::root;
 
-/// Whether a parameter differs from the defaults that the report describes.
-static IS_TRIAL: AtomicBool = AtomicBool::new(false);
+/// The variables that change what a benchmark measures, so that the report would not describe it.
+const PARAMETERS: [&str; 7] = ["DURATION", "INPUTS", "LOAD", "NODES", "ROUNDS", "ROWS", "SLOWDOWN"];
 
 /// Prints a figure, and stores it under `id` in `tests/bench/figures.json`, or in the file that
 /// `FIGURES` names. Its description and its target are in `tests/bench/report/template.md`.
@@ -28,7 +27,7 @@ pub fn record(id: &str, value: f64, unit: &str) {
     let value: f64 = format!("{value:.4e}").parse().expect("a number");
     let path = match env_text("FIGURES") {
         Some(path) => PathBuf::from(path),
-        None if IS_TRIAL.load(Ordering::Relaxed) => {
+        None if PARAMETERS.into_iter().any(|name| env_text(name).is_some()) => {
             return println!("{id:<48} {value} {unit} (a trial, not stored)");
         }
         None => root().join("tests/bench/figures.json"),
@@ -81,11 +80,9 @@ fn machine() -> String {
     format!("{model}, {cores} cores, {}", widest.map_or("no AVX2", |(_, name)| name))
 }
 
-/// Parses the environment variable `name`, which makes the run a trial, or returns `default` if it
-/// is unset or empty.
+/// Parses the environment variable `name`, or returns `default` if it is unset or empty.
 pub fn env_number<T: FromStr>(name: &str, default: T) -> T {
     let Some(text) = env_text(name) else { return default };
-    IS_TRIAL.store(true, Ordering::Relaxed);
     text.parse().unwrap_or_else(|_| panic!("{name}: {text:?} is not a number"))
 }
 

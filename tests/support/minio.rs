@@ -1,11 +1,9 @@
-//! A real S3 server, and a proxy that adds latency to it.
+//! A real S3 server.
 
-use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use rusty_s3::{Bucket, Credentials, S3Action as _, UrlStyle};
 
@@ -129,49 +127,4 @@ pub fn configure(command: &mut Command, endpoint: SocketAddr, secret: &str) {
     command.env("AWS_ENDPOINT_URL", format!("http://{endpoint}")).env("no_proxy", "*");
     command.env("AWS_EC2_METADATA_DISABLED", "true");
     command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", secret);
-}
-
-/// Starts a proxy that delays each new connection to `server`, and each request on it, by
-/// `latency`. It runs until the process exits.
-pub fn add_latency(server: SocketAddr, latency: Duration) -> SocketAddr {
-    let listener = TcpListener::bind((server.ip(), 0)).expect("a free port");
-    let addr = listener.local_addr().expect("it is bound");
-    std::thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            std::thread::spawn(move || forward(client, server, latency));
-        }
-    });
-    addr
-}
-
-static PROXIED_BYTES: AtomicU64 = AtomicU64::new(0);
-
-/// Returns the size of all responses that have passed the proxies of [`add_latency`].
-pub fn proxied_bytes() -> u64 {
-    PROXIED_BYTES.load(Ordering::Relaxed)
-}
-
-fn forward(mut client: TcpStream, server: SocketAddr, latency: Duration) -> io::Result<()> {
-    std::thread::sleep(latency);
-    let mut server = TcpStream::connect(server)?;
-    client.set_nodelay(true)?;
-    let mut responses = server.try_clone()?;
-    let mut to_client = client.try_clone()?;
-    std::thread::spawn(move || {
-        let mut buffer = [0; 64 << 10];
-        while let count @ 1.. = responses.read(&mut buffer).unwrap_or(0) {
-            PROXIED_BYTES.fetch_add(count as u64, Ordering::Relaxed);
-            if to_client.write_all(&buffer[..count]).is_err() {
-                break;
-            }
-        }
-        to_client.shutdown(Shutdown::Both)
-    });
-    // A request without a body arrives in one read.
-    let mut request = [0; 8192];
-    while let count @ 1.. = client.read(&mut request)? {
-        std::thread::sleep(latency);
-        server.write_all(&request[..count])?;
-    }
-    server.shutdown(Shutdown::Both)
 }

@@ -21,7 +21,6 @@ use self::rig::{Rig, Run};
 const PART_ROWS: usize = 10;
 /// The number of rows in each shard of a table that is not cut.
 const SHARD_ROWS: usize = 1_000;
-const SLOW_DOWN_PERCENT: u64 = 30;
 
 fn largest_row_count() -> usize {
     env_number("ROWS", 1_000_000)
@@ -111,17 +110,4 @@ pub fn measure_rows(dir: &Path) {
         let (Some(small), Some(large)) = (measure(rows / 10), measure(rows)) else { return };
         record_reruns(&format!("jobs.table_rows.{}", layout.name()), "row", &small, &large);
     }
-}
-
-pub fn measure_throttling(dir: &Path) {
-    let parts = largest_part_count() / 10;
-    let Some((rig, dataset)) = write_cut_table(dir, Layout::Files, parts) else { return };
-    // Each part has one of the changed images, so the job rewrites all parts.
-    let changed = dataset.touch_every(PART_ROWS) as u64;
-    rig.proxy().throttle(SLOW_DOWN_PERCENT);
-    let run = rig.run(&dataset, "throttled");
-    assert_eq!(["computed", "rows"].map(|key| run.count(key)), [changed, dataset.rows() as u64]);
-    record("jobs.throttling.seconds", run.seconds(), "s");
-    record("jobs.throttling.requests", run.requests() as f64, "");
-    record("jobs.throttling.repeated_rows", (run.inferences() - changed) as f64, "");
 }

@@ -15,7 +15,7 @@ from pathlib import Path
 import tables
 from hosts import executable, python, wait_until
 
-# Small tasks, so that a failure loses little work, and two jobs can take turns.
+# Small tasks, so that a failure loses little work.
 RAY_TASKS_PER_CPU = 10
 VOTERS = ["coordinator", "standby", "standby"]
 

@@ -1,22 +1,17 @@
-"""`dlc.Predictor` against torchvision inside Ray, Daft and Spark, and the cost of one call."""
+"""`dlc.Predictor` against torchvision inside Ray, Daft and Spark."""
 
 import json
-import operator
-import statistics
-import time
 
 import pyarrow
 import pyarrow.parquet
 
-import dlc
 from hosts import Host, python
 from one_machine import CXX_LIBRARY, PERCENT_RIGHT_MIN
-from workloads import is_free
 
 ENGINES = ["ray", "daft", "spark"]
 FILES = 4
 ROW_GROUP_ROWS = 256
-CALLS = 300
+BATCH_SIZE = 16
 
 
 def write_dataset(workload, directory):
@@ -39,12 +34,11 @@ def check(method, rows, workload):
 
 
 def measure(engine, workload, rounds):
-    """Returns the seconds of both methods in each round, and their ratios."""
-    batch_size = 16 if is_free(workload.name) else 1
+    """Returns the seconds of both methods in each round."""
     variables = ["DECODER=torchvision", f"LD_PRELOAD={CXX_LIBRARY}"]
     with Host() as host:
         write_dataset(workload, host.home / "inputs")
-        arguments = [engine, workload.model, host.home / "inputs", batch_size, rounds]
+        arguments = [engine, workload.model, host.home / "inputs", BATCH_SIZE, rounds]
         output = host.run(["env", *variables, *python("in_engine.py"), *arguments])
     results = json.loads(output.splitlines()[-1])
     samples = {}
@@ -52,23 +46,4 @@ def measure(engine, workload, rounds):
         check(method, result["rows"], workload)
         samples[f"{method}.seconds"] = result["seconds"]
         print(f"  {engine:5} {method:11}", *(f"{it:5.1f} s" for it in result["seconds"]))
-    ratios = map(operator.truediv, samples["dlc.seconds"], samples["torchvision.seconds"])
-    return {**samples, "ratio": list(ratios)}
-
-
-def measure_call(workload):
-    """Returns the milliseconds that an image takes longer in a call of its own than in a batch."""
-    predictor = dlc.Predictor(workload.model, progress=False)
-    images = [path.read_bytes() for path in sorted(workload.images.iterdir())[:CALLS]]
-    batch = pyarrow.record_batch({"id": range(len(images)), "bytes": images})
-
-    def time_call(batch):
-        started = time.monotonic()
-        predictor(batch)
-        return 1000 * (time.monotonic() - started) / len(batch)
-
-    time_call(batch)
-    alone = statistics.mean(time_call(batch.slice(row, 1)) for row in range(len(batch)))
-    together = time_call(batch)
-    print(f"  {alone:.2f} ms alone, {together:.2f} ms in a batch")
-    return {"milliseconds": alone - together}
+    return samples

@@ -9,22 +9,7 @@ from pathlib import Path
 
 FILE = Path(__file__).resolve().parents[1] / "figures.json"
 # By the last component of an id.
-UNITS = {
-    "busy": "%",
-    "fairness": "",
-    "images": "images",
-    "memory": "MB",
-    "milliseconds": "ms",
-    "missing": "answers",
-    "noise": "%",
-    "rate": "images/s",
-    "ratio": "",
-    "repeated": "calls",
-    "rounds": "rounds",
-    "rows": "%",
-    "seconds": "s",
-    "wrong": "answers",
-}
+UNITS = {"images": "images", "memory": "MB", "repeated": "calls", "rows": "%", "seconds": "s"}
 
 
 def data_file():

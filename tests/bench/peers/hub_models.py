@@ -7,7 +7,6 @@ import functools
 import hashlib
 import importlib.util
 import json
-import operator
 import os
 import shutil
 import subprocess
@@ -22,10 +21,9 @@ import psutil
 import pyarrow.parquet
 
 import figures
-import start
 from hosts import PROGRAMS, executable, python
 from memory import MemorySampler
-from rounds import median, noise, take_turns
+from rounds import median, take_turns
 
 FLOWERS = Path(__file__).resolve().parents[3] / "data/flowers"
 HAS_BFLOAT16 = bool({"avx512_bf16", "bf16"} & set(Path("/proc/cpuinfo").read_text().split()))
@@ -33,7 +31,7 @@ PEERS = ["pytorch", "openvino"]
 SYSTEMS = ["dlc", "dlc-half", *PEERS]
 if HAS_BFLOAT16:
     SYSTEMS += [f"{peer}-half" for peer in PEERS]
-ROUNDS = int(os.environ.get("ROUNDS") or 5)
+ROUNDS = int(os.environ.get("ROUNDS") or 3)
 SIZE = float(os.environ.get("SIZE") or 1)
 SAMPLE_SECONDS = 0.1
 WARM_UP_IMAGES = 2
@@ -50,7 +48,6 @@ class Model(NamedTuple):
 
 MODELS = {
     "resnet50": Model("microsoft/resnet-50", "classification", 400),
-    "vit": Model("google/vit-base-patch16-224", "classification", 80),
     "dinov2": Model("facebook/dinov2-small", "embedding", 200),
     "detr": Model("facebook/detr-resnet-50", "detection", 20),
 }
@@ -112,12 +109,11 @@ def measure(system, model, images, is_offline=True):
 
     seconds = table.stat().st_ctime - started
     result = json.loads(ended.stdout)
-    # Rounded as in the report, so that its ratios are the quotients of the rates that it prints.
-    rate = float(f"{len(os.listdir(images)) / result['seconds']:.3g}")
+    rate = len(os.listdir(images)) / result["seconds"]
     megabytes = round(sampler.peak / 1e6)
     arithmetic = " ".join(result.get("arithmetic", {}).values())
     print(f"  {system:13} {seconds:5.1f} s {rate:6.2f} images/s {megabytes:5} MB {arithmetic}")
-    return {"seconds": seconds, "rate": rate, "memory": megabytes}
+    return {"seconds": seconds, "memory": megabytes}
 
 
 def agree(ours, theirs, cosine_min):
@@ -145,25 +141,6 @@ def check_tables(directory):
             sys.exit(f"error: only {agreeing} of {len(reference)} rows of {system} agree with dlc")
 
 
-def derive_samples(prefix, samples):
-    """Returns each system's rates at its best precision, and the noise of the report's ratios."""
-    rates = {system: samples[f"{prefix}.{system}.rate"] for system in SYSTEMS}
-
-    def ratio_noise(ours, theirs):
-        return [noise(list(map(operator.truediv, ours, theirs)))]
-
-    derived = {"dlc-half.noise": ratio_noise(rates["dlc-half"], rates["dlc"])}
-    for peer in PEERS:
-        derived[f"{peer}.noise"] = ratio_noise(rates["dlc"], rates[peer])
-    if HAS_BFLOAT16:
-        derived["best.dlc.rate"] = rates["dlc-half"]
-        for peer in PEERS:
-            best = max(rates[peer], rates[f"{peer}-half"], key=median)
-            derived[f"best.{peer}.rate"] = best
-            derived[f"best.{peer}.noise"] = ratio_noise(rates["dlc-half"], best)
-    return {f"{prefix}.{metric}": values for metric, values in derived.items()}
-
-
 def compare(name, directory):
     model = MODELS[name]
     print(f"{name}: downloading and converting the model, and warming the page cache")
@@ -178,12 +155,11 @@ def compare(name, directory):
         prefix, SYSTEMS, ROUNDS, functools.partial(measure, model=model, images=images)
     )
     check_tables(directory)
-    samples.update(derive_samples(prefix, samples))
-    return {f"{prefix}.images": [count], f"{prefix}.rounds": [ROUNDS], **samples}
+    return {f"{prefix}.images": [count], **samples}
 
 
 def main():
-    parts = ["start", *MODELS]
+    parts = list(MODELS)
     selected = sys.argv[1:] or parts
     if not set(selected) <= set(parts):
         sys.exit(f"error: PARTS selects from: {' '.join(parts)}")
@@ -195,11 +171,7 @@ def main():
         print("This processor has no bfloat16 instructions, so bfloat16 is not measured.")
     for name in selected:
         with tempfile.TemporaryDirectory() as directory:
-            if name == "start":
-                images = copy_photographs(Path(directory, "images"), start.IMAGE_COUNT)
-                samples = start.compare(images, ROUNDS)
-            else:
-                samples = compare(name, Path(directory))
+            samples = compare(name, Path(directory))
         if path := figures.data_file():
             medians = {metric: median(values) for metric, values in samples.items()}
             # Another machine's bfloat16 figures must not stay beside this machine's figures.

@@ -17,14 +17,11 @@ from chat_server import ChatServer, completion, error, write_images
 from hosts import executable, python
 
 SYSTEMS = ["dlc", "script", "daft"]
-SITUATIONS = ["steady", "rate-limit", "bad", "cut", "restart", "kill", "ctrl-c"]
+SITUATIONS = ["steady", "rate-limit", "kill"]
 COUNT = 640
-# The image that is corrupt, or whose answer is cut off.
-ODD_IMAGE = 480
 SLOTS = 32
 MEDIAN_SECONDS = 0.5
 REQUESTS_PER_SECOND = 20
-OUTAGE_SECONDS = 10
 TIMEOUT_SECONDS = 300
 
 
@@ -37,7 +34,6 @@ class Model:
         self.lock = threading.Lock()
         # The image, the start and the seconds of each paid call.
         self.paid = []
-        self.outage_end = 0
         # The rate limit is a token bucket.
         self.tokens, self.filled = REQUESTS_PER_SECOND, time.monotonic()
 
@@ -59,15 +55,9 @@ class Model:
         time.sleep(seconds)
 
     def reply(self, call):
-        if time.monotonic() < self.outage_end:
-            return None
         if self.situation == "rate-limit" and not self.admits_call():
             return *error(429, "too many requests"), {"Retry-After": "1"}
         self.slots.submit(self.compute, call.number).result()
-        if time.monotonic() < self.outage_end:
-            return None
-        if (self.situation, call.number) == ("cut", ODD_IMAGE):
-            return completion(str(call.number)[:1], "length")
         return completion(str(call.number))
 
     def percent_busy(self):
@@ -90,15 +80,13 @@ def start(system, url, home):
 
 
 def run(system, model, server, home):
-    """Runs the job to its end. A user who has killed or interrupted it runs it again."""
+    """Runs the job to its end. A user who has killed it runs it again."""
     process = start(system, server.url, home)
     try:
         while process.poll() is None and len(server.paid) < COUNT // 2:
             time.sleep(0.01)
-        if model.situation == "restart":
-            model.outage_end = time.monotonic() + OUTAGE_SECONDS
-        if model.situation in ["kill", "ctrl-c"]:
-            os.killpg(process.pid, signal.SIGKILL if model.situation == "kill" else signal.SIGINT)
+        if model.situation == "kill":
+            os.killpg(process.pid, signal.SIGKILL)
             process.wait(TIMEOUT_SECONDS)
             process = start(system, server.url, home)
         process.wait(TIMEOUT_SECONDS)
@@ -129,23 +117,17 @@ def measure(system, situation):
     with tempfile.TemporaryDirectory() as directory, ChatServer() as server, model.slots:
         home = Path(directory)
         write_images(home / "scans", COUNT)
-        if situation == "bad":
-            os.truncate(home / f"scans/{ODD_IMAGE:04}.png", 50)
         server.reply = model.reply
         started = time.monotonic()
         run(system, model, server, home)
         seconds = time.monotonic() - started
         right, wrong = count_answers(home / "rows")
-    possible = COUNT - (situation in ["bad", "cut"])
     repeated = len(model.paid) - len({number for number, _, _ in model.paid})
     print(
-        f"  {system:6} {seconds:5.1f} s, {right} of {possible} answers right, {wrong} wrong,"
+        f"  {system:6} {seconds:5.1f} s, {right} of {COUNT} answers right, {wrong} wrong,"
         f" {repeated} calls repeated, {model.percent_busy():.1f} % busy, {server.peak} at once"
     )
     return {
-        "seconds": seconds if right == possible else None,
-        "missing": possible - right,
-        "wrong": wrong,
+        "seconds": seconds if right == COUNT else None,
         "repeated": repeated,
-        "busy": model.percent_busy(),
     }

@@ -8,11 +8,6 @@ def median(values):
     return None if None in values else statistics.median(values)
 
 
-def noise(values):
-    """Returns half of the range of `values`, in percent of their median."""
-    return 50 * (max(values) - min(values)) / statistics.median(values)
-
-
 def take_turns(prefix, systems, rounds, measure):
     """Returns the samples of each metric by its id. Each round begins with another system."""
     samples = {}

@@ -18,10 +18,6 @@ torch=$(cached bench-torch)
 conda_install "$torch" python=3.11 pytorch-cpu=2.12.1 'torchvision=0.27.1=cpu*'
 venv=$(PYTHON=$torch/bin/python python_environment bench-peers tests/bench/peers/requirements.txt)
 echo "$torch/lib/python3.11/site-packages" >"$venv/lib/python3.11/site-packages/torch.pth"
-if [[ " ${*:-urls} " = *" urls "* ]]; then
-    downloader=$(tests/support/environment.sh img2dataset)
-    export IMG2DATASET=$downloader/bin/img2dataset
-fi
 install_wheel "$venv"
 need_java
 tests/bench/resnet18.sh

@@ -1,9 +1,8 @@
 //! Datasets of any size that need little disk, because they consist of links.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use test_support::embeddings::{tar_of, write_images};
 
@@ -83,13 +82,5 @@ impl Dataset {
             fs::remove_file(path).expect("delete the file");
         }
         paths.len().div_ceil(DELETION_STEP) * inputs_per_path
-    }
-
-    /// Changes the time of one in `step` loose files, and returns how many inputs have changed.
-    pub(super) fn touch_every(&self, step: usize) -> usize {
-        for path in self.images.iter().step_by(step) {
-            File::open(path).and_then(|file| file.set_modified(UNIX_EPOCH)).expect("set the time");
-        }
-        self.images.len().div_ceil(step) * self.links.len()
     }
 }

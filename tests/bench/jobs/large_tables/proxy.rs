@@ -1,23 +1,18 @@
-//! An HTTP proxy in front of MinIO that delays, counts and throttles requests.
+//! An HTTP proxy in front of MinIO that delays and counts requests.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use dlc_types::Rng;
-
 const LATENCY: Duration = Duration::from_millis(30);
-const SLOW_DOWN: &str = "<Error><Code>SlowDown</Code></Error>";
 
 /// A running proxy. Its threads end with the process.
 pub(super) struct Proxy {
     address: SocketAddr,
     server: SocketAddr,
     requests: AtomicU64,
-    slow_down_percent: AtomicU64,
-    rng: Mutex<Rng>,
 }
 
 impl Proxy {
@@ -28,8 +23,6 @@ impl Proxy {
             address: listener.local_addr().expect("it is bound"),
             server,
             requests: AtomicU64::new(0),
-            slow_down_percent: AtomicU64::new(0),
-            rng: Mutex::new(Rng::new(0)),
         });
         let shared = proxy.clone();
         std::thread::spawn(move || {
@@ -45,14 +38,9 @@ impl Proxy {
         self.address
     }
 
-    /// Returns the number of requests so far, including the throttled requests.
+    /// Returns the number of requests so far.
     pub(super) fn requests(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
-    }
-
-    /// Answers a random `percent` of all further requests with 503 SlowDown.
-    pub(super) fn throttle(&self, percent: u64) {
-        self.slow_down_percent.store(percent, Ordering::Relaxed);
     }
 
     fn serve(&self, client: &TcpStream) -> io::Result<()> {
@@ -62,8 +50,6 @@ impl Proxy {
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
         std::thread::scope(|scope| {
-            // A client awaits each response before its next request, so the responses that are
-            // copied here never mix with a SlowDown.
             scope.spawn(|| {
                 let _ = io::copy(&mut &server, &mut &*client);
                 client.shutdown(Shutdown::Both)
@@ -73,26 +59,16 @@ impl Proxy {
         })
     }
 
-    fn forward_requests(&self, mut client: &TcpStream, mut server: &TcpStream) -> io::Result<()> {
+    fn forward_requests(&self, client: &TcpStream, mut server: &TcpStream) -> io::Result<()> {
         let mut requests = BufReader::new(client);
         while let Some(head) = read_head(&mut requests)? {
             self.requests.fetch_add(1, Ordering::Relaxed);
             std::thread::sleep(LATENCY);
             let mut body = (&mut requests).take(content_length(&head));
-            if self.draw_slow_down() {
-                io::copy(&mut body, &mut io::sink())?;
-                client.write_all(slow_down(&head).as_bytes())?;
-            } else {
-                server.write_all(head.as_bytes())?;
-                io::copy(&mut body, &mut server)?;
-            }
+            server.write_all(head.as_bytes())?;
+            io::copy(&mut body, &mut server)?;
         }
         Ok(())
-    }
-
-    fn draw_slow_down(&self) -> bool {
-        let draw = self.rng.lock().expect("no thread has panicked").below(100);
-        draw < self.slow_down_percent.load(Ordering::Relaxed)
     }
 }
 
@@ -111,10 +87,4 @@ fn content_length(head: &str) -> u64 {
     let mut headers = head.lines().filter_map(|line| line.split_once(':'));
     let header = headers.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     header.map_or(0, |(_, value)| value.trim().parse().expect("a length"))
-}
-
-/// Returns the response with which S3 throttles the request that has this `head`.
-fn slow_down(head: &str) -> String {
-    let body = if head.starts_with("HEAD") { "" } else { SLOW_DOWN };
-    format!("HTTP/1.1 503 Slow Down\r\nContent-Length: {}\r\n\r\n{body}", SLOW_DOWN.len())
 }

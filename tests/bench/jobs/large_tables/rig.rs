@@ -60,10 +60,6 @@ impl Rig {
         &self.store
     }
 
-    pub(super) fn proxy(&self) -> &Proxy {
-        &self.proxy
-    }
-
     /// Returns the directory that the worker may read.
     pub(super) fn share(&self) -> PathBuf {
         self.dir.path().join("share")
@@ -85,9 +81,6 @@ impl Rig {
             seconds,
             requests: self.proxy.requests() - requests_before,
             peak_bytes: [COORDINATOR, WRITER].map(peak_bytes).into(),
-            inferences: cluster.json(WORKER, &["stats"])["images_classified"]
-                .as_u64()
-                .expect("a count"),
             parts: part_names(&self.store).len(),
         };
         println!("    {title}: {run}");
@@ -132,7 +125,6 @@ pub(super) struct Run {
     seconds: f64,
     requests: u64,
     peak_bytes: BTreeMap<&'static str, u64>,
-    inferences: u64,
     parts: usize,
 }
 
@@ -155,11 +147,6 @@ impl Run {
     /// Returns the peak resident memory of `node`, without its subprocesses.
     pub(super) fn peak_bytes(&self, node: &str) -> f64 {
         self.peak_bytes[node] as f64
-    }
-
-    /// Returns how many images have passed the model, including repetitions.
-    pub(super) fn inferences(&self) -> u64 {
-        self.inferences
     }
 
     /// Returns the number of the table's parts after the job.

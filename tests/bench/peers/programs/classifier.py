@@ -12,15 +12,12 @@ import onnxruntime
 
 from sizes import CROP
 
-# `pillow`, `torchvision` or `opencv`. The other two are not imported.
+# `pillow` or `torchvision`. The other is not imported.
 decoder = importlib.import_module(f"{os.environ.get('DECODER', 'pillow')}_decoder")
 
 # From ResNet-18's config.json.
 IMAGENET_MEAN = numpy.float32([0.485, 0.456, 0.406]).reshape(3, 1, 1)
 IMAGENET_STD = numpy.float32([0.229, 0.224, 0.225]).reshape(3, 1, 1)
-# From models/lenet.toml.
-MNIST_MEAN = 0.1307
-MNIST_STD = 0.3081
 
 
 def cores():
@@ -50,11 +47,6 @@ def open_bucket(address):
     return store, address.removeprefix("s3://")
 
 
-def load_digits(files):
-    pixels = numpy.stack([decoder.digit(file) for file in files])
-    return (pixels.astype(numpy.float32) / 255 - MNIST_MEAN) / MNIST_STD
-
-
 @functools.cache
 def batch_buffer(count, _thread):
     return numpy.empty((count, 3, CROP, CROP), numpy.float32)
@@ -81,8 +73,7 @@ def compute_logits(model, files):
     """Runs one batch of paths or file objects on one thread. A process loads each model once."""
     session = load_session(model)
     (image,) = session.get_inputs()
-    load = load_digits if image.shape[1] == 1 else load_photographs
-    return session.run(None, {image.name: load(files)})[0]
+    return session.run(None, {image.name: load_photographs(files)})[0]
 
 
 def classify(model, files):

@@ -1,22 +1,14 @@
-"""Pillow, which can decode a large JPEG at a reduced size. It returns [channels, height, width]."""
+"""Pillow, which is quick to import. It returns [channels, height, width]."""
 
 import numpy
 from PIL import Image
 
 from sizes import CROP, SHORTER_SIDE
 
-# A JPEG is decoded at no less than this, as in dlc.
-DECODED_SIDE = 2 * SHORTER_SIDE
-
-
-def digit(file):
-    return numpy.asarray(Image.open(file))[None]
-
 
 def photograph(file):
     """Resizes the shorter side and crops the center, in a single step."""
     image = Image.open(file)
-    image.draft("RGB", (DECODED_SIDE, DECODED_SIDE))
     width, height = (side * SHORTER_SIDE // min(image.size) for side in image.size)
     left = round((width - CROP) / 2)
     top = round((height - CROP) / 2)

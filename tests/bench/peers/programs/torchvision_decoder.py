@@ -1,7 +1,7 @@
 """torchvision, which antialiases with vector instructions. It returns [channels, height, width]."""
 
 import torch
-from torchvision.io import decode_jpeg, decode_png, read_file
+from torchvision.io import decode_jpeg, read_file
 from torchvision.transforms.v2.functional import InterpolationMode, center_crop, resize
 
 from sizes import CROP, SHORTER_SIDE
@@ -13,10 +13,6 @@ def read(file):
     if isinstance(file, str):
         return read_file(file)
     return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
-
-
-def digit(file):
-    return decode_png(read(file)).numpy()
 
 
 def photograph(file):

@@ -17,7 +17,7 @@ import openvino
 import pyarrow.parquet
 from PIL import Image
 
-name, task, images, output, arithmetic, directory = sys.argv[1:]
+_, task, images, output, arithmetic, directory = sys.argv[1:]
 labels = json.loads(Path(directory, "labels.json").read_text())
 cores = len(os.sched_getaffinity(0))
 core = openvino.Core()
@@ -40,8 +40,6 @@ def resize(image):
     if task == "detection":
         shortest = min(800, 1333 * min(image.size) / max(image.size))
         return resize_shortest_side(image, shortest, Image.BILINEAR)
-    if name.startswith("google/vit"):
-        return image.resize((224, 224), Image.BILINEAR)
     image = resize_shortest_side(image, 256, Image.BICUBIC)
     left, top = ((side - 224) // 2 for side in image.size)
     return image.crop((left, top, left + 224, top + 224))

@@ -1,11 +1,6 @@
-"""Groups the similar embeddings of a table with an inverted index, and writes `groups.parquet`.
+"""Groups the similar embeddings with an inverted index, and writes `out.parquet`."""
 
-Usage: with_faiss.py TABLE THRESHOLD PROBES
-"""
-
-# mypy: disable-error-code="import-not-found,import-untyped"
 import math
-import sys
 
 import faiss
 import numpy
@@ -15,17 +10,16 @@ from faiss.contrib import ivf_tools
 from scipy.sparse import csr_array
 from scipy.sparse.csgraph import connected_components
 
+from vectors import read_files, read_vectors
+
+THRESHOLD = 0.9
+# The fewest with which the index finds 95 % of the planted pairs.
+PROBES = 2
+
 
 def main() -> None:
-    path, threshold, probes = sys.argv[1:]
-    file = pyarrow.parquet.ParquetFile(path)
-    rows = file.metadata.num_rows
-    length = file.schema_arrow.field("embedding").type.list_size
-    vectors = numpy.empty((rows, length), numpy.float32)
-    first = 0
-    for batch in file.iter_batches(8_192, columns=["embedding"]):
-        vectors[first : first + len(batch)].flat = batch["embedding"].flatten().to_numpy()
-        first += len(batch)
+    vectors = read_vectors()
+    rows, length = vectors.shape
     faiss.normalize_L2(vectors)
 
     lists = 2 * math.isqrt(rows)
@@ -34,13 +28,13 @@ def main() -> None:
     index.train(vectors[:: max(rows // (40 * lists), 1)])
     # Each row is assigned once, for both adding and searching. Rows of one list are searched
     # together, so that the list stays in the cache.
-    index.nprobe = int(probes)
+    index.nprobe = PROBES
     cosines, nearest = index.quantizer.search(vectors, index.nprobe)
     ivf_tools.add_preassigned(index, vectors, numpy.ascontiguousarray(nearest[:, 0]))
     queries, neighbors = [], []
     for chunk in numpy.array_split(numpy.argsort(nearest[:, 0]), 100):
         limits, _, found = ivf_tools.range_search_preassigned(
-            index, vectors[chunk], float(threshold), nearest[chunk], cosines[chunk]
+            index, vectors[chunk], THRESHOLD, nearest[chunk], cosines[chunk]
         )
         queries.append(numpy.repeat(chunk, numpy.diff(limits).astype(int)))
         neighbors.append(found)
@@ -48,8 +42,8 @@ def main() -> None:
     links = (numpy.concatenate(queries), numpy.concatenate(neighbors))
     graph = csr_array((numpy.ones(len(links[0]), bool), links), (rows, rows))
     _, groups = connected_components(graph, directed=False)
-    table = pyarrow.table({"file": file.read(["file"])["file"], "group": groups})
-    pyarrow.parquet.write_table(table, "groups.parquet")
+    table = pyarrow.table({"file": read_files(), "group": groups})
+    pyarrow.parquet.write_table(table, "out.parquet")
 
 
 if __name__ == "__main__":

@@ -200,8 +200,8 @@ static bool is_on_share(int file) {
     return readlink(link, path, sizeof path - 1) > 0 && strstr(path, setting("SCALE_SHARE"));
 }
 
-ssize_t read(int file, void *buffer, size_t size) {
-    ssize_t bytes = syscall(SYS_read, file, buffer, size);
+ssize_t pread64(int file, void *buffer, size_t size, off64_t offset) {
+    ssize_t bytes = syscall(SYS_pread64, file, buffer, size, offset);
     if (bytes >= SHARE_READ_MIN && is_on_share(file)) wait_for_share(bytes);
     return bytes;
 }

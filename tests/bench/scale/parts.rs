@@ -28,6 +28,7 @@ pub fn in_place() {
         let cores = timeline.steady_cores();
         let rate = cores / image_seconds;
         let gigabits = rate * CAMERA_BYTES as f64 * 8e-9;
+        assert!(gigabits < 1.1 * SHARE_GIGABITS, "cores.c has not seen the reads from the share");
         let id = format!("scale.in-place.{machines}");
         record(&format!("{id}.steady"), rate, "images/s");
         record(&format!("{id}.busy"), 100.0 * cores / (machines * CORES) as f64, "%");

@@ -110,7 +110,8 @@ impl Rig {
     /// Returns the `--json` object of the command.
     fn infer(&self, cluster: &Cluster, dataset: &Dataset) -> Value {
         let job = ["--json", "infer", "wide.onnx", &dataset.argument(), "--task", "embedding"];
-        let mut command = dlc_command(cluster.nodes[COORDINATOR].addr, &cluster.dir, &job);
+        // `--prune` needs a node that shares the dataset.
+        let mut command = dlc_command(cluster.nodes[WORKER].addr, &cluster.dir, &job);
         command.args(["--out", &destination(), "--prune"]);
         minio::configure(&mut command, self.proxy.address(), SECRET_KEY);
         let output = command.output().expect("`dlc` starts");

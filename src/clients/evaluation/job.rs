@@ -7,7 +7,7 @@ use dlc_types::row::{Row, RowImage};
 use crate::metrics::TooManyClasses;
 use crate::summary::Origin;
 
-/// An image that a page shows.
+/// The bytes of one image of a page.
 pub enum Picture {
     /// The image's file, which is untrusted.
     File(Vec<u8>),

@@ -18,7 +18,7 @@ pub(super) const SIDE_MIN: u32 = 256;
 const SECTION_PIXELS: usize = 48 * 640 * 640;
 /// The number of files that are in memory at once, which also bounds the number of sandboxes.
 const PICTURES_AT_ONCE: usize = 8;
-/// No further file is read while those in memory have this size.
+/// No further file is read while the files in memory have this size.
 const BYTES_AT_ONCE: usize = 64 << 20;
 
 /// What a report says before its first section.
@@ -60,8 +60,8 @@ pub(super) fn draw_at(
     tiles.iter().map(|tile| Figure::new(tile, &mut thumbnail_of, size, &mut palette)).collect()
 }
 
-/// Returns the thumbnail of each tile that has a picture, each followed by those of its neighbors.
-/// The images are read in that order, and decoded in sandboxes on all cores.
+/// Returns the thumbnail of each tile that has a picture, followed by its neighbors' thumbnails.
+/// The images are read in that order, and decoded in parallel in sandboxes.
 fn make_thumbnails(images: &mut impl Thumbnails, tiles: &[Tile], side: u32) -> Vec<Thumbnail> {
     let all_tiles = tiles.iter().flat_map(|tile| iter::once(tile).chain(tile.neighbors()));
     let shown = Vec::from_iter(all_tiles.filter(|tile| tile.has_picture()));

@@ -1,4 +1,4 @@
-"""Prints the ten files whose embeddings are most similar to that of `query.jpg`."""
+"""Prints the ten files whose embeddings are most similar to the embedding of `query.jpg`."""
 
 import numpy
 from PIL import Image

@@ -131,7 +131,7 @@ impl Outputs<'_> {
                 if scores.is_empty() {
                     return Ok(Vec::new());
                 }
-                // In memory, each class follows the other. So all anchors are compared at once.
+                // The scores of one class are contiguous, so all anchors are compared at once.
                 let higher = |best: &f32, next: &f32| if next > best { *next } else { *best };
                 let highest = scores.fold_axis(Axis(1), f32::MIN, higher);
                 for (row, probability) in highest.into_iter().enumerate() {

@@ -26,7 +26,7 @@ mkdir -p "$root"/{bin/deploy,completions,docs,models}
 cp -r bin/deploy/{install,start,uninstall,common.sh,services} LICENSE "$root"
 # The guides' images move to `docs`, because `data` is reserved: `start` has the node create it as
 # its private data directory, and `install` replaces it with a link.
-cp data/docs/*.{png,svg} "$root/docs"
+cp data/docs/*.png "$root/docs"
 cp bin/deploy/archive.md "$root/README.md"
 cp -r bin/{README.md,docs,examples} "$root/bin"
 sed -i 's|data/docs/|docs/|g' "$root"/bin/docs/*/*.md

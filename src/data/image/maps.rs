@@ -15,13 +15,13 @@ pub enum Bits {
     Sixteen,
 }
 
-/// What the values of a map are, which decides how hard they are compressed.
+/// How hard a map is compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Values {
-    /// Classes come in long runs, which compress quickly.
-    Classes,
-    /// Opacities and depths would take five times as long at the default level, which saves little.
-    Levels,
+pub enum Compression {
+    /// Five times as fast for opacities and depths, whose files grow by about a fifth.
+    Fast,
+    /// The default level of PNG. Classes come in long runs, so it is fast enough for them.
+    Balanced,
 }
 
 /// Encodes a segmentation or depth map of this width and height as a PNG. `fill_line` is called
@@ -38,7 +38,7 @@ pub enum Values {
 pub fn encode<E>(
     (width, height): (u32, u32),
     bits: Bits,
-    values: Values,
+    compression: Compression,
     mut fill_line: impl FnMut(usize, &mut [u16]) -> Result<(), E>,
 ) -> Result<Vec<u8>, E> {
     let mut file = Vec::new();
@@ -47,7 +47,7 @@ pub fn encode<E>(
         Bits::Eight => png::BitDepth::Eight,
         Bits::Sixteen => png::BitDepth::Sixteen,
     });
-    if values == Values::Levels {
+    if compression == Compression::Fast {
         encoder.set_deflate_compression(png::DeflateCompression::Level(1));
     }
     // Most lines nearly equal the line above, so their differences compress well.

@@ -11,12 +11,12 @@ mod grid;
 
 use std::cmp::Reverse;
 
-use dlc_image::maps::{Bits, Map, Values};
+use dlc_image::maps::{Bits, Compression, Map};
 use dlc_image::{Geometry, Plan, maps};
 use dlc_rows::{Column, ColumnType, Record, Schema, Value};
 use dlc_types::job::OutputSpec;
 use dlc_types::model::OutputKind;
-use dlc_types::outcome::Outcome;
+use dlc_types::outcome::{Outcome, RESULT_BYTES_MAX};
 use ndarray::{Array3, Axis};
 
 pub use self::drawing::{Area, class_color, draw, legend};
@@ -36,6 +36,8 @@ const STEPS_PER_PIXEL: usize = 256;
 /// overshoots by less, and logits in so narrow a range could not separate a subject from its
 /// background.
 const OVERSHOOT_MAX: f32 = 0.25;
+/// A matte or a depth map of this size certainly fits into a row, beside the row's other values.
+const PNG_BYTES_MAX: usize = RESULT_BYTES_MAX - 1_024;
 
 // The positions of the values in a row, after the width and the height. A row has either areas or a
 // depth range, so they share position 3.
@@ -273,7 +275,7 @@ fn encode_classes(
 ) -> Result<Vec<Value>, OutputError> {
     let mut counts = vec![0; classes];
     let bits = if classes <= 256 { Bits::Eight } else { Bits::Sixteen };
-    let mask = maps::encode(grid.image_size(), bits, Values::Classes, |y, line| {
+    let mask = maps::encode(grid.image_size(), bits, Compression::Balanced, |y, line| {
         fill_line(y, line)?;
         for run in line.chunk_by(u16::eq) {
             counts[usize::from(run[0])] += run.len() as u64;
@@ -291,7 +293,7 @@ fn encode_classes(
 }
 
 fn matte(grid: &Grid, budget: &mut Budget) -> Result<Vec<Value>, OutputError> {
-    let mask = maps::encode(grid.image_size(), Bits::Eight, Values::Levels, |y, line| {
+    let mask = encode_levels(grid.image_size(), Bits::Eight, PNG_BYTES_MAX, |y, line| {
         budget.spend(line.len())?;
         for (level, opacity) in line.iter_mut().zip(grid.line(y)) {
             *level = (255.0 * opacity.clamp(0.0, 1.0) + 0.5) as u16;
@@ -308,7 +310,7 @@ fn quantize_depth(grid: &Grid, budget: &mut Budget) -> Result<Vec<Value>, Output
     let (min, max) = range_of(depths.iter());
     let span = (f64::from(max) - f64::from(min)).max(f64::MIN_POSITIVE);
     let size = (depths.ncols() as u32, depths.nrows() as u32);
-    let map = maps::encode(size, Bits::Sixteen, Values::Levels, |y, line| {
+    let map = encode_levels(size, Bits::Sixteen, PNG_BYTES_MAX, |y, line| {
         budget.spend(line.len())?;
         for (level, depth) in line.iter_mut().zip(depths.row(y)) {
             let share = (f64::from(*depth) - f64::from(min)) / span;
@@ -317,4 +319,40 @@ fn quantize_depth(grid: &Grid, budget: &mut Budget) -> Result<Vec<Value>, Output
         Ok(())
     })?;
     Ok(vec![Value::Bytes(map), Value::Float(min), Value::Float(max)])
+}
+
+/// Encodes opacities or depths quickly, and compresses them harder if the file exceeds `bytes_max`.
+fn encode_levels(
+    size: (u32, u32),
+    bits: Bits,
+    bytes_max: usize,
+    mut fill_line: impl FnMut(usize, &mut [u16]) -> Result<(), OutputError>,
+) -> Result<Vec<u8>, OutputError> {
+    let file = maps::encode(size, bits, Compression::Fast, &mut fill_line)?;
+    if file.len() <= bytes_max {
+        return Ok(file);
+    }
+    drop(file);
+    maps::encode(size, bits, Compression::Balanced, fill_line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_map_that_would_not_fit_its_row_is_compressed_harder() {
+        let draw_rings = |y: usize, line: &mut [u16]| {
+            for (x, level) in line.iter_mut().enumerate() {
+                *level = ((x * x + y * y) / 700 % 256) as u16;
+            }
+            Ok(())
+        };
+        let encode = |bytes_max| encode_levels((300, 300), Bits::Eight, bytes_max, draw_rings);
+        let fast = encode(usize::MAX).unwrap();
+        assert_eq!(encode(fast.len()).unwrap(), fast);
+        let small = encode(fast.len() - 1).unwrap();
+        assert!(small.len() < fast.len());
+        assert_eq!(Map::decode(&small).unwrap(), Map::decode(&fast).unwrap());
+    }
 }

@@ -3,7 +3,7 @@
 use std::iter;
 
 use askama::Template;
-use dlc_image::isolated;
+use dlc_image::isolated::{self, DecodeError};
 use dlc_os::progress;
 use rayon::prelude::*;
 
@@ -70,16 +70,33 @@ fn make_thumbnails(images: &mut impl Thumbnails, tiles: &[Tile], side: u32) -> V
     while thumbnails.len() < shown.len() {
         let group = &shown[thumbnails.len()..];
         let pictures = read_some(images, group, side);
-        thumbnails.par_extend(pictures.into_par_iter().zip(group).map(|(picture, tile)| {
-            let jpeg = picture.and_then(|picture| match picture {
-                Picture::File(file) => isolated::thumbnail(&file, side).ok(),
-                Picture::Thumbnail(jpeg) => Some(jpeg),
-            });
+        let jpegs = shrink_all(&pictures, |file| isolated::thumbnail(file, side));
+        thumbnails.par_extend(jpegs.into_par_iter().zip(group).map(|(jpeg, tile)| {
             jpeg.map_or(Thumbnail::Missing, |jpeg| Thumbnail::Jpeg(tile.paint(jpeg)))
         }));
         bar.set_position(thumbnails.len() as u64);
     }
     thumbnails
+}
+
+/// Returns a JPEG for each of `pictures`, or `None` if it has none. Files are decoded in parallel,
+/// so one may find too little free memory. A rejected file is therefore decoded again, alone.
+fn shrink_all(
+    pictures: &[Option<Picture>],
+    shrink_file: impl Fn(&[u8]) -> Result<Vec<u8>, DecodeError> + Sync,
+) -> Vec<Option<Vec<u8>>> {
+    let shrink = |picture: &Option<Picture>| match picture {
+        Some(Picture::File(file)) => shrink_file(file).map(Some),
+        Some(Picture::Thumbnail(jpeg)) => Ok(Some(jpeg.clone())),
+        None => Ok(None),
+    };
+    let mut results: Vec<_> = pictures.par_iter().map(shrink).collect();
+    for (result, picture) in results.iter_mut().zip(pictures) {
+        if matches!(result, Err(DecodeError::Rejected(_))) {
+            *result = shrink(picture);
+        }
+    }
+    results.into_iter().map(Result::unwrap_or_default).collect()
 }
 
 /// Reads the pictures of the first `tiles`, as many as are decoded at once.
@@ -97,4 +114,45 @@ fn read_some(images: &mut impl Thumbnails, tiles: &[&Tile], side: u32) -> Vec<Op
         }
     }
     pictures
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use dlc_types::row::RowImage;
+
+    use super::*;
+
+    /// A dataset whose files all have this many bytes.
+    struct FilesOf(usize);
+
+    impl Thumbnails for FilesOf {
+        fn picture(&mut self, _: &RowImage, _: u32) -> Option<Picture> {
+            Some(Picture::File(vec![0; self.0]))
+        }
+    }
+
+    #[test]
+    fn large_files_are_read_in_smaller_groups() {
+        let tile = Tile::of_example("a.png", "cat");
+        let files_read = |bytes| read_some(&mut FilesOf(bytes), &[&tile; 20], SIDE_MIN).len();
+        assert_eq!(files_read(1 << 20), 8);
+        assert_eq!(files_read(30 << 20), 3);
+        assert_eq!(files_read(100 << 20), 1);
+    }
+
+    #[test]
+    fn a_file_that_found_too_little_memory_gets_its_thumbnail() {
+        let is_memory_short = AtomicBool::new(true);
+        let pictures = ["large", "broken"].map(|name| Some(Picture::File(name.into())));
+        let jpegs = shrink_all(&pictures, |file| match file {
+            b"broken" => Err(DecodeError::Invalid("not an image".into())),
+            _ if is_memory_short.swap(false, Ordering::Relaxed) => {
+                Err(DecodeError::Rejected("too little memory".into()))
+            }
+            _ => Ok(vec![7]),
+        });
+        assert_eq!(jpegs, [Some(vec![7]), None]);
+    }
 }

@@ -319,13 +319,22 @@ def test_readers_refuse_a_manifest_of_a_newer_release():
     write_embedder("vectors/model.onnx")
     write_images("images", 1, 2)
     dlc.infer("vectors/model.onnx", "images", out="table/")
-    Path("table/_manifest.json").write_text('{"version": 7, "complete": "another type"}')
+    manifest = {"format": "dlc-parts", "version": 7, "complete": "another type"}
+    Path("table/_manifest.json").write_text(json.dumps(manifest))
     with pytest.raises(dlc.InvalidInputError, match="newer release"):
         dlc.open_table("table")
     with pytest.raises(dlc.DlcError, match="version 7"):
         dlc.duplicates("table", threshold=0.9)
     with pytest.raises(dlc.DlcError, match="version 7"):
         dlc.train("kinds", "table")
+
+
+def test_the_manifest_of_another_program_does_not_make_images_a_table():
+    write_embedder("vectors/model.onnx")
+    write_images("images", 1, 2)
+    Path("images/_manifest.json").write_text('{"version": 12}')
+    with pytest.raises(dlc.InvalidInputError, match="true label"):
+        dlc.train("kinds", "images", model="vectors/model.onnx")
 
 
 def test_python_reads_only_the_parts_of_a_complete_manifest():

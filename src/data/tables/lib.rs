@@ -92,6 +92,6 @@ pub use self::orders::{Completion, Goal, PendingPart, WriterOrders};
 pub use self::staging::{Staging, StagingError};
 pub use self::storage::contents::list_parts;
 pub use self::table::earlier::EarlierRows;
-pub use self::table::manifest::VERSION as MANIFEST_VERSION;
+pub use self::table::manifest::{FORMAT as MANIFEST_FORMAT, VERSION as MANIFEST_VERSION};
 pub use self::writer::admission::recorded_commits;
 pub use self::writer::{Writer, WriterReport};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dlc_tables::MANIFEST_VERSION;
+use dlc_tables::{MANIFEST_FORMAT, MANIFEST_VERSION};
 use dlc_types::encoding::json;
 use dlc_types::encoding::json::JsonKind;
 use dlc_types::parts::{DestinationFile, VanishedWarning};
@@ -30,6 +30,8 @@ pub(crate) enum ManifestError {
 
 #[derive(Deserialize)]
 struct Header {
+    #[serde(default)]
+    format: String,
     #[serde(default)]
     version: u32,
 }
@@ -89,8 +91,8 @@ impl Manifest {
             Err(cause) => return Err(ManifestError::Unreadable(cause)),
         };
         // The version comes first, because a later release may have other fields.
-        let Header { version } = json::parse(&content, JsonKind::Table)?;
-        if version > MANIFEST_VERSION {
+        let Header { format, version } = json::parse(&content, JsonKind::Table)?;
+        if format == MANIFEST_FORMAT && version > MANIFEST_VERSION {
             return Err(ManifestError::UnknownVersion(version));
         }
         Ok(Some(json::parse(&content, JsonKind::Table)?))

@@ -70,7 +70,11 @@ fn the_same_command_computes_only_new_changed_and_failed_inputs() {
     fs::write(home.join("photos/1.png"), png(1)).unwrap();
     fs::write(home.join("photos/new.png"), png(2)).unwrap();
     fs::remove_file(home.join("photos/2.png")).unwrap();
+    // A run's own marker may outlast the start of its listing.
+    let marker = table.join(".dlc-marker-1");
+    fs::write(&marker, "").unwrap();
     let output = run(&[], 0);
+    fs::remove_file(marker).unwrap();
     assert_eq!(counts(&output), [21, 3, 0, 0]);
     assert!(output.contains(r#""vanished":1"#), "{output}");
     assert!(output.contains(r#""skipped":0"#), "the table is listed as input: {output}");

@@ -169,9 +169,11 @@ impl Source {
 }
 
 /// Returns whether `path` is a file of the job's own table, whose parts have `tag` in their names.
-/// Such files are recognized by their names, because links can lead to them in many ways.
+/// Such files are recognized by their names, because links can lead to them in many ways. A marker
+/// counts too, because it may still exist when the listing begins.
 fn is_of_destination(path: &RelativePath, tag: SettingsTag) -> bool {
     let name = path.0.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     let file = str::from_utf8(name).ok().and_then(DestinationFile::parse);
-    file.is_some_and(|file| file.belongs_to(tag))
+    let is_marker = name.starts_with(DestinationFile::MARKER_PREFIX.as_bytes());
+    is_marker || file.is_some_and(|file| file.belongs_to(tag))
 }

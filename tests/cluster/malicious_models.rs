@@ -91,7 +91,7 @@ fn a_model_that_fails_after_warm_up_fails_only_the_triggering_images() {
             ("endless.onnx", endless_loop("evil"), "took too long"),
             ("greedy.onnx", triggered_memory_bomb(), "too much memory"),
         ] {
-            std::fs::write(dir.join(name), file).unwrap();
+            save_model(dir.join(name), file);
             // All in one task, so that the first attempt fails for the whole batch.
             let args = ["infer", name, "mixed", "5", "--out", "-"];
             let output = test_support::dlc(cluster.nodes["n1"].addr, dir, &args);

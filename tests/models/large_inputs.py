@@ -17,7 +17,8 @@ import originals
 from comparison import infer, lowest_cosine, require
 from torch_modules import apply
 
-FULL_DECODE_COSINE_MIN = 0.9999
+# Half precision decodes these files at a reduced scale, and may use bfloat16.
+COSINES_MIN = {"--precision full": 0.9999, "--precision half": 0.99}
 CAMERA_SIZES = [(4032, 3024), (3001, 3999), (9001, 1333), (4000, 3000), (1203, 8011)]
 RUNNER_MEMORY_FACTOR_MAX = 2.5
 
@@ -48,11 +49,11 @@ def check_full_decode(photographs):
     models = {"timm/resnet18.a1_in1k": embed_with_timm, "facebook/dinov2-small": originals.embed}
     for name, embed in models.items():
         infer(name, photographs)
-        for options in [[], ["--full-decode"]]:
-            rows, images = infer(name, directory, "--task", "embedding", *options)
+        for options, cosine_min in COSINES_MIN.items():
+            rows, images = infer(name, directory, "--task", "embedding", *options.split())
             cosine = lowest_cosine(rows, embed(name, images))
-            print(f"{name} {' '.join(options)}: the lowest cosine is {cosine:.5f}", flush=True)
-        require(cosine >= FULL_DECODE_COSINE_MIN, f"{name} differs with --full-decode")
+            print(f"{name} {options}: the lowest cosine is {cosine:.5f}", flush=True)
+            require(cosine >= cosine_min, f"{name} differs with {options}")
 
 
 def runner_peaks():

@@ -55,7 +55,7 @@ pub fn record_spread(id: &str, values: &[f64], unit: &str) {
     record(&format!("{id}.max"), max(values), unit);
 }
 
-/// Returns the checked-out commit, with `-dirty` if Rust sources differ from it.
+/// Returns the checked-out commit, with `-dirty` if any code differs from it.
 fn commit() -> String {
     let git = |arguments: &[&str]| {
         let output = Command::new("git").current_dir(root()).args(arguments).output().ok()?;
@@ -64,7 +64,8 @@ fn commit() -> String {
     let Some(commit) = git(&["rev-parse", "--short=7", "HEAD"]) else {
         return "unknown".into();
     };
-    let is_clean = git(&["diff", "--quiet", "HEAD", "--", "*.rs", "Cargo.lock"]).is_some();
+    let is_clean =
+        git(&["diff", "--quiet", "HEAD", "--", ":!*.md", ":!tests/bench/figures.json"]).is_some();
     if is_clean { commit } else { commit + "-dirty" }
 }
 

@@ -24,6 +24,7 @@ from interfaces import Node
 from rounds import median, take_turns
 
 ROUNDS = int(os.environ.get("ROUNDS") or 3)
+RECALL_MIN = 0.9
 
 
 def count_results() -> int | None:
@@ -34,6 +35,17 @@ def count_results() -> int | None:
     return int(table["error"].null_count if "error" in table.column_names else len(table))
 
 
+def check_planted_pairs(interface: str) -> None:
+    """Fails unless `out.parquet` groups most of the copies that `draw_embeddings` has made."""
+    table = pyarrow.parquet.ParquetFile("out.parquet").read()
+    rows = (int(Path(file).stem) for file in table["file"].to_pylist())
+    groups = dict(zip(rows, table["group"].to_pylist()))
+    pairs = [(groups[row], groups[row + len(groups) // 2]) for row in range(len(groups) // 100)]
+    found = sum(first is not None and first == second for first, second in pairs)
+    if found < RECALL_MIN * len(pairs):
+        sys.exit(f"error: {interface} has found only {found} of {len(pairs)} planted pairs")
+
+
 def hide_pandas(directory: Path) -> None:
     """pyarrow imports pandas if it can, which would slow down scripts that do not use it."""
     (directory / "pandas.py").write_text("raise ImportError")
@@ -41,7 +53,7 @@ def hide_pandas(directory: Path) -> None:
 
 
 def time_calls(prefix: str, calls: Calls) -> dict[str, float]:
-    counts = set()
+    counts: dict[str, int | None] = {}
 
     def measure(interface: str) -> dict[str, float]:
         for path in Path().glob("out.*"):
@@ -49,7 +61,9 @@ def time_calls(prefix: str, calls: Calls) -> dict[str, float]:
         started = time.perf_counter()
         calls[interface]()
         seconds = time.perf_counter() - started
-        counts.add(count_results())
+        counts[interface] = count_results()
+        if ".duplicates." in prefix and interface != "python":
+            check_planted_pairs(interface)
         print(f"  {interface:10} {seconds:6.2f} s")
         return {"seconds": seconds}
 
@@ -57,7 +71,9 @@ def time_calls(prefix: str, calls: Calls) -> dict[str, float]:
     if "http" in calls:
         calls["console"]()
     samples = take_turns(prefix, list(calls), ROUNDS, measure)
-    if len(counts - {None}) > 1:
+    # The API writes no file, and Python may return its table instead.
+    expected = [count for name, count in counts.items() if count or name not in ("http", "python")]
+    if len(set(expected)) > 1:
         sys.exit(f"error: the tables of {prefix} have different numbers of results: {counts}")
     return {name: median(values) for name, values in samples.items()}
 

@@ -28,7 +28,8 @@ def machine():
 
 def commit():
     head = subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], text=True).strip()
-    difference = subprocess.run(["git", "diff", "--quiet", "HEAD", "--", "*.rs", "Cargo.lock"])
+    sources = [":/", ":/!*.md", ":/!tests/bench/figures.json"]
+    difference = subprocess.run(["git", "diff", "--quiet", "HEAD", "--", *sources])
     return f"{head}-dirty" if difference.returncode else head
 
 

@@ -46,6 +46,11 @@ def check_planted_pairs(interface: str) -> None:
         sys.exit(f"error: {interface} has found only {found} of {len(pairs)} planted pairs")
 
 
+def remove_outputs() -> None:
+    for path in Path().glob("out.*"):
+        path.unlink()
+
+
 def hide_pandas(directory: Path) -> None:
     """pyarrow imports pandas if it can, which would slow down scripts that do not use it."""
     (directory / "pandas.py").write_text("raise ImportError")
@@ -56,8 +61,7 @@ def time_calls(prefix: str, calls: Calls) -> dict[str, float]:
     counts: dict[str, int | None] = {}
 
     def measure(interface: str) -> dict[str, float]:
-        for path in Path().glob("out.*"):
-            path.unlink()
+        remove_outputs()
         started = time.perf_counter()
         calls[interface]()
         seconds = time.perf_counter() - started
@@ -69,6 +73,7 @@ def time_calls(prefix: str, calls: Calls) -> dict[str, float]:
 
     # The console imports the model into its node, where the HTTP API finds it.
     if "http" in calls:
+        remove_outputs()
         calls["console"]()
     samples = take_turns(prefix, list(calls), ROUNDS, measure)
     # The API writes no file, and Python may return its table instead.

@@ -42,6 +42,7 @@ import transformers
 
 import comparison
 import dlc
+import originals
 from architectures import ARCHITECTURES
 from comparison import Refused, Wrong, require
 
@@ -151,12 +152,19 @@ def test_wrong_crop():
     require(re.match("refused: .*preprocessing", verdict), "the verification misses a wrong crop")
 
     comparison.check_embedding(directory, photographs(5))
-    [manifest] = Path("cache").glob("dlc/export/exports/cropped-*/cropped.toml")
+    [export] = Path("cache").glob("dlc/export/exports/cropped-*/")
+    # In its cache, dlc would notice the change and export the model again.
+    manifest = Path("changed/model.toml").absolute()
+    manifest.parent.mkdir()
+    for file in export.glob("cropped.*"):
+        shutil.copy(file, manifest.with_suffix(file.suffix))
     manifest.write_text(manifest.read_text().replace("cover = [224, 224]", "cover = [256, 256]"))
-    # With the digest, dlc would notice the change and export the model again.
-    manifest.with_name(".digest").unlink()
-    check = comparison.check_embedding
-    verdict = judge("a wrong crop after the verification is", check, directory, photographs(5))
+
+    def check_changed_export():
+        rows, images = comparison.infer(manifest.parent, photographs(5))
+        return comparison.compare_embeddings(rows, originals.embed(directory, images))
+
+    verdict = judge("a wrong crop after the verification is", check_changed_export)
     require(verdict.startswith("WRONG: the cosine"), "this test misses a wrong crop")
 
 

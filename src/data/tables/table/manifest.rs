@@ -17,7 +17,7 @@ use crate::storage::contents::read_json;
 use crate::table::Table;
 use crate::table::table_lease::TableLeaseRecord;
 
-/// The value of `format`, which tells dlc's manifests from those of other programs.
+/// The value of `format`, which distinguishes dlc's manifests from other programs' manifests.
 pub const FORMAT: &str = "dlc-parts";
 /// The version of the manifests that this release writes.
 pub const VERSION: u32 = 6;

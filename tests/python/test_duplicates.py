@@ -116,6 +116,24 @@ def test_a_symbolic_link_is_not_kept_instead_of_its_target(out: str, table: str)
     assert kept_files(table) == ["00.png", "01.png", "02.png"]
 
 
+@pytest.mark.parametrize(("link", "target"), [("a.png", "album/00.png"), ("a", "album")])
+def test_a_single_file_needs_its_dataset_only_if_that_has_links(link: str, target: str) -> None:
+    Path("all").mkdir()
+    Path("photos").rename("all/album")
+    Path("all/unrelated.txt").symlink_to("album/00.png")
+    Path("list.txt").write_text("all/album/00.png\nall/album/03.png\n")
+    run(f"infer {EMBEDDER} list.txt -o plain.parquet")
+    assert kept_files("plain.parquet") == ["all/album/00.png"]
+
+    Path("all", link).symlink_to(target)
+    table = dlc.infer(EMBEDDER, "all/**/*.png")
+    with pytest.raises(dlc.InvalidInputError, match="symbolic links"):
+        dlc.duplicates(table, threshold=0.999)
+    found = dlc.duplicates(table, threshold=0.999, dataset="all").to_pylist()
+    kept = [row["file"] for row in found if row["keep"]]
+    assert kept == ["album/00.png", "album/01.png", "album/02.png"]
+
+
 def test_a_file_is_not_kept_under_a_link_to_its_directory() -> None:
     Path("all").mkdir()
     Path("photos").rename("all/album")

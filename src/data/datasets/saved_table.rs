@@ -74,6 +74,8 @@ pub struct RecordedJob {
     pub has_other_embeddings: bool,
     /// Whether `--append` has added the rows of another dataset, which may repeat a name.
     pub has_several_datasets: bool,
+    /// Whether a single file says that some of its images are symbolic links.
+    pub has_links: bool,
     /// Whether the table has `--append`, so that it may outlive its inputs.
     pub is_appending: bool,
     /// The dataset of a directory's latest run. A stranger may have chosen it.
@@ -163,6 +165,7 @@ impl SavedTable {
             threshold: metadata.get("threshold").and_then(|text| text.parse().ok()),
             is_unfinished: metadata.get("complete").is_some_and(|text| text == "false"),
             is_mixed: metadata.contains_key("mixed"),
+            has_links: metadata.contains_key("links"),
             vanished: metadata
                 .get("vanished")
                 .and_then(|text| VanishedWarning::new(text.parse().ok()?)),

@@ -205,6 +205,13 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
+    /// Records in the metadata of a Parquet file that some of the rows' files are symbolic `links`.
+    pub fn record_links(&mut self) {
+        if let Encoder::Parquet(encoder) = &mut self.encoder {
+            encoder.annotate("links", true);
+        }
+    }
+
     /// Records the classes of the model, in the model's order, as the JSON list `dlc.labels` in the
     /// metadata of a Parquet file. The text formats have no place for that list.
     pub fn record_labels(&mut self, labels: &[String]) {

@@ -86,6 +86,9 @@ impl DuplicatesArguments {
         let threshold = self.threshold.map_or_else(|| default_threshold(&table), Ok)?;
         let open_named = |name| DatasetImages::open(name, self.column.as_deref());
         let named_images = self.dataset.as_deref().map(open_named).transpose()?;
+        if table.job.has_links && named_images.is_none() {
+            return Err(DuplicatesError::Links(table.name).into());
+        }
         let output = path.open(schema())?;
 
         let mut vectors = Vectors::default();
@@ -271,6 +274,11 @@ enum DuplicatesError {
          the last copy of a picture: run the table's job again, with --prune"
     )]
     Outdated { table: String, file: String },
+    #[error(
+        "some images of {0} are symbolic links, so `keep` could be false for a link's target: name \
+         the images with --dataset"
+    )]
+    Links(String),
     #[error("--against names the table itself: omit it, to find the duplicates within the table")]
     SameTable,
     #[error("--out cannot write {0}: name a .csv, .jsonl or .parquet file. A page needs --report")]

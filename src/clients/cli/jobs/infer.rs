@@ -430,7 +430,7 @@ fn wait_and_write(
     wait::announce_limit(&ended);
     let mut results = jobs::results(client, job)?;
     results.check_complete(IfIncomplete::Refuse)?;
-    let written = output.write(results, caller)?;
+    let written = output.write(results, Some(&arguments.root()), caller)?;
     *is_written = true;
     let times = Times::until_now(caller.started, started);
     json["bytes"] = json!(written.bytes);

@@ -35,7 +35,7 @@ pub(crate) fn results(
     let output = path.open(results.rows.schema.clone())?;
     let is_complete = results.summary.is_complete;
     warn_of_vanished(&results.rows);
-    let written = output.write(results, caller)?;
+    let written = output.write(results, None, caller)?;
     if !is_complete {
         warn_of_missing_rows(job);
     }

@@ -10,7 +10,7 @@ use dlc_client::jobs::JobResults;
 use dlc_client::jobs::{LastRows, RowLimit};
 use dlc_client::{ClientError, ErrorKind};
 use dlc_datasets::SavedTable;
-use dlc_messages::results::RowSample;
+use dlc_messages::results::{FileLocation, RowSample};
 use dlc_model::postprocess::class_names::ClassNames;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::signals::Interruptible;
@@ -20,6 +20,7 @@ use dlc_types::model::ModelKey;
 use dlc_types::row::Row;
 
 use crate::error::Failure;
+use crate::output::linked_files::LinkSearch;
 use crate::output::output_file;
 use crate::{Caller, CommandError};
 
@@ -157,7 +158,8 @@ pub(crate) struct TableOutput {
 }
 
 impl TableOutput {
-    /// Writes the rows of an ended job.
+    /// Writes the rows of an ended job. `local_root` is the directory of its dataset, if the user
+    /// has named one. It matters if the job has read uploaded copies.
     ///
     /// # Errors
     /// The format cannot hold the columns, the rows cannot be read or written, or the user
@@ -165,16 +167,26 @@ impl TableOutput {
     pub(crate) fn write(
         self,
         JobResults { summary, mut rows }: JobResults,
+        local_root: Option<&str>,
         caller: &mut Caller,
     ) -> Result<WrittenTable, CommandError> {
         // The types of the kept columns are known only once the job has ended.
-        let mut table = self.begin(rows.table_schema()?, &rows.model, caller)?;
+        let schema = rows.table_schema()?;
+        let root = match &summary.location {
+            FileLocation::Shared(shared) => Some(shared.root.as_str()),
+            FileLocation::Stored(_) => local_root,
+        };
+        let has_embeddings = schema.columns.iter().any(|column| column.name == "embedding");
+        let mut links = root.filter(|_| has_embeddings).map(|root| LinkSearch::new(root.as_ref()));
+        let mut has_links = false;
+        let mut table = self.begin(schema, &rows.model, caller)?;
         let bar = progress::files(summary.rows, "writing");
         let names = ClassNames::of_model(&summary.labels);
         let mut sample = LastRows::new(SAMPLE_LIMIT);
         for (position, row) in (0..).zip(bar.wrap_iter(&mut rows)) {
             let row = row?;
             table.write_row(&row)?;
+            has_links |= links.as_mut().is_some_and(|links| links.is_linked(&row.file));
             if position as u64 + SAMPLE_ROWS as u64 >= summary.rows {
                 // The cluster frees the model's classes with the rows.
                 let truth = row.true_label().map(|truth| names.translate(truth).into());
@@ -187,6 +199,9 @@ impl TableOutput {
             writer.record_model(rows.model_record(&summary.spec));
             let vanished = summary.vanished_warning().map_or(0, |warning| warning.count());
             writer.record_flaws(vanished, summary.has_other_model());
+            if has_links {
+                writer.record_links();
+            }
             writer.describe_coverage(summary.skipped, summary.is_complete);
         });
         bar.finish_and_clear();

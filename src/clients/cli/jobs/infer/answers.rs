@@ -105,5 +105,5 @@ fn write(
     results.check_complete(IfIncomplete::Accept)?;
     let schema = postprocess::schema(&results.summary.spec.output);
     let output = TablePath::new(path, caller)?.open(schema)?;
-    Ok(output.write(results, caller)?.rows)
+    Ok(output.write(results, None, caller)?.rows)
 }

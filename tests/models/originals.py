@@ -61,6 +61,8 @@ def embed_texts(name, texts):
     model = transformers.AutoModel.from_pretrained(name, dtype=torch.float32)
     is_siglip = model.config.model_type == "siglip"
     padding = {"padding": "max_length", "max_length": 64} if is_siglip else {"padding": True}
+    # SigLIP 2 was trained on lower case, but its tokenizer keeps capitals.
+    texts = [text.lower() for text in texts]
     tokens = tokenizer(texts, truncation=True, return_tensors="pt", **padding)
     return torch.nn.functional.normalize(model.get_text_features(**tokens).pooler_output).tolist()
 

@@ -53,7 +53,7 @@ const INSTALLED_CONFIG: &str = "/etc/dlc/node.conf";
 const PRIVATE: &str = "private";
 
 const EXAMPLES: &str = "  dlc infer facebook/dinov2-small photos -o embeddings/
-  dlc infer microsoft/resnet-50 photos -o labels.csv
+  dlc infer microsoft/resnet-50 photos -o rows.csv
 
 These commands need no cluster. `dlc infer -h` shows their options.";
 

@@ -129,9 +129,20 @@ def test_a_single_file_needs_its_dataset_only_if_that_has_links(link: str, targe
     table = dlc.infer(EMBEDDER, "all/**/*.png")
     with pytest.raises(dlc.InvalidInputError, match="symbolic links"):
         dlc.duplicates(table, threshold=0.999)
+    assert len(dlc.duplicates(table, against="plain.parquet", threshold=0.999)) == len(table)
     found = dlc.duplicates(table, threshold=0.999, dataset="all").to_pylist()
     kept = [row["file"] for row in found if row["keep"]]
     assert kept == ["album/00.png", "album/01.png", "album/02.png"]
+
+
+def test_a_named_dataset_must_have_the_files_to_keep() -> None:
+    run(f"infer {EMBEDDER} photos -o t.parquet")
+    command = "duplicates t.parquet -o rows.csv --threshold 0.999 --dataset"
+    assert "last copy" in run(f"{command} .", 1)
+    Path("photos/03.png").unlink()
+    run(f"{command} photos")
+    Path("photos/00.png").unlink()
+    assert '"00.png" is not found' in run(f"{command} photos", 1)
 
 
 def test_a_file_is_not_kept_under_a_link_to_its_directory() -> None:

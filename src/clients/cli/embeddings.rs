@@ -279,7 +279,7 @@ enum TableError {
     Scheme(SchemeError),
     #[error(
         "{0} has no column `embedding`: compute a table with a model such as \
-         google/siglip-base-patch16-224, and without --labels"
+         facebook/dinov2-small or google/siglip-base-patch16-224, and without --labels"
     )]
     NoEmbeddings(String),
     #[error(

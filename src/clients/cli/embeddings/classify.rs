@@ -175,7 +175,7 @@ fn write_file(
 enum ClassifyError {
     #[error("{0} does not apply to a table of embeddings: remove it, or run the job on the images")]
     Option(&'static str),
-    #[error("the labels of a table of embeddings need a place: give --out labels.csv, or DIR/")]
+    #[error("the labels of a table of embeddings need a place: give --out rows.csv, or DIR/")]
     NoOutput,
     #[error("--keep cannot copy `{name}` from {table}, whose columns are {}", .columns.join(", "))]
     NoColumn { table: String, name: String, columns: Vec<String> },

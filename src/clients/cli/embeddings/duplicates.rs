@@ -13,6 +13,7 @@ use dlc_types::model::ModelKey;
 use dlc_types::parts::{Identity, IdentityKind};
 use dlc_types::row::{Row, RowImage};
 use dlc_types::source::listing::RelativePath;
+use dlc_types::source::selection::Format;
 use dlc_types::{Digest, ModelName};
 use serde_json::json;
 
@@ -86,9 +87,6 @@ impl DuplicatesArguments {
         let threshold = self.threshold.map_or_else(|| default_threshold(&table), Ok)?;
         let open_named = |name| DatasetImages::open(name, self.column.as_deref());
         let named_images = self.dataset.as_deref().map(open_named).transpose()?;
-        if table.job.has_links && named_images.is_none() {
-            return Err(DuplicatesError::Links(table.name).into());
-        }
         let output = path.open(schema())?;
 
         let mut vectors = Vectors::default();
@@ -99,10 +97,21 @@ impl DuplicatesArguments {
         let found = duplicates::find(vectors.matrix(), scope, threshold);
         let remarks = Vec::from_iter(found.recall.map(describe_recall));
         remarks.iter().for_each(|remark| notice(remark));
-        let images = named_images.or_else(|| open_dataset(&table));
-        let store = images.as_ref().map(|images| images.source().store());
+        let recorded_images = open_dataset(&table);
+        let images = named_images.as_ref().or(recorded_images.as_ref());
+        let store = images.map(|images| images.source().store());
         let directory = store.filter(|store| !store.is_remote()).map(|store| store.path());
         let groups = Groups::new(&vectors.files, own_rows, directory, found);
+        // With `--against`, the image to keep is in the other table.
+        if other.is_none() && !groups.members.is_empty() {
+            match &named_images {
+                Some(images) if !table.job.is_appending => check_kept_files(images, &groups)?,
+                None if table.job.has_links => {
+                    return Err(DuplicatesError::Links(table.name).into());
+                }
+                _ => {}
+            }
+        }
         let members = || groups.members.iter().flatten().copied();
         check_files(&table, &vectors, members().filter(|row| *row < own_rows))?;
         if let Some(other) = &other {
@@ -197,6 +206,24 @@ fn check_files(
     Ok(())
 }
 
+/// Refuses `--dataset` if it is a directory of images that lacks a file to keep. The file has then
+/// vanished, or the table is of another dataset, whose links are unknown.
+fn check_kept_files(images: &DatasetImages, groups: &Groups) -> Result<(), DuplicatesError> {
+    if !images.source().clone().detect_format().is_ok_and(|found| found.format() == Format::Images)
+    {
+        return Ok(());
+    }
+    let kept = groups.members.iter().map(|rows| &groups.files[rows[0]]);
+    // A path that is not UTF-8 is escaped, and cannot be restored from its row.
+    let restorable = kept.filter(|file| !file.contains("\\x"));
+    let paths = Vec::from_iter(restorable.map(|file| RelativePath(file.as_bytes().into())));
+    let stamps = images.source().store().stamp_all(&paths);
+    match paths.into_iter().find(|path| !stamps.found.contains_key(path)) {
+        Some(file) => Err(DuplicatesError::Missing { dataset: images.address().into(), file }),
+        None => Ok(()),
+    }
+}
+
 fn default_threshold(table: &EmbeddingTable) -> Result<f32, DuplicatesError> {
     let model = table.model.recorded().name();
     // Another output of the model has other cosines.
@@ -275,10 +302,15 @@ enum DuplicatesError {
     )]
     Outdated { table: String, file: String },
     #[error(
-        "some images of {0} are symbolic links, so `keep` could be false for a link's target: name \
-         the images with --dataset"
+        "the images of {0} were read through symbolic links, so `keep` could be false for a link's \
+         target: on a machine that has them, give --dataset exactly what you gave `infer`"
     )]
     Links(String),
+    #[error(
+        "{file:?} is not found in {dataset}, so `keep` could be false for the last copy of a \
+         picture: give --dataset exactly what you gave `infer`, or compute the table again"
+    )]
+    Missing { dataset: String, file: RelativePath },
     #[error("--against names the table itself: omit it, to find the duplicates within the table")]
     SameTable,
     #[error("--out cannot write {0}: name a .csv, .jsonl or .parquet file. A page needs --report")]

@@ -7,6 +7,8 @@ use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use dlc_os::progress;
+
 /// A search below the directory of a dataset. It lists each directory once, because a request for
 /// each file would be slow on a network file system.
 pub(crate) struct LinkSearch<'a> {
@@ -28,7 +30,7 @@ impl<'a> LinkSearch<'a> {
             match listed {
                 Some(links) if links.contains(name) => return true,
                 Some(_) => directory.push(name),
-                // The row is of a bucket, a URL or a shard.
+                // The row is of a bucket, a URL or a shard, or this user may not list its directory.
                 None => break,
             }
         }
@@ -37,6 +39,7 @@ impl<'a> LinkSearch<'a> {
 }
 
 fn links_in(directory: &Path) -> Option<HashSet<OsString>> {
+    let _watch = progress::watch(directory);
     let entries = directory.read_dir().ok()?.flatten();
     let links = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink()));
     Some(links.map(|entry| entry.file_name()).collect())

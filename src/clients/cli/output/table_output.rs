@@ -158,8 +158,8 @@ pub(crate) struct TableOutput {
 }
 
 impl TableOutput {
-    /// Writes the rows of an ended job. `local_root` is the directory of its dataset, if the user
-    /// has named one. It matters if the job has read uploaded copies.
+    /// Writes the rows of an ended job. `local_root` is the directory from which its images were
+    /// uploaded, if that is known.
     ///
     /// # Errors
     /// The format cannot hold the columns, the rows cannot be read or written, or the user
@@ -176,8 +176,10 @@ impl TableOutput {
             FileLocation::Shared(shared) => Some(shared.root.as_str()),
             FileLocation::Stored(_) => local_root,
         };
-        let has_embeddings = schema.columns.iter().any(|column| column.name == "embedding");
-        let mut links = root.filter(|_| has_embeddings).map(|root| LinkSearch::new(root.as_ref()));
+        let is_for_duplicates = self.format == TableFormat::Parquet
+            && schema.columns.iter().any(|column| column.name == "embedding");
+        let mut links =
+            root.filter(|_| is_for_duplicates).map(|root| LinkSearch::new(root.as_ref()));
         let mut has_links = false;
         let mut table = self.begin(schema, &rows.model, caller)?;
         let bar = progress::files(summary.rows, "writing");
@@ -186,7 +188,7 @@ impl TableOutput {
         for (position, row) in (0..).zip(bar.wrap_iter(&mut rows)) {
             let row = row?;
             table.write_row(&row)?;
-            has_links |= links.as_mut().is_some_and(|links| links.is_linked(&row.file));
+            has_links = has_links || links.as_mut().is_some_and(|links| links.is_linked(&row.file));
             if position as u64 + SAMPLE_ROWS as u64 >= summary.rows {
                 // The cluster frees the model's classes with the rows.
                 let truth = row.true_label().map(|truth| names.translate(truth).into());

@@ -69,8 +69,8 @@ def duplicates(
         A row for each result, with the columns `file`, `group`, `keep`, `nearest` and `cosine`.
 
     Raises:
-        InvalidInputError: A table has no embeddings, the models differ, or the model needs a
-            `threshold`.
+        InvalidInputError: A table has no embeddings, the models differ, the model needs a
+            `threshold`, or the images have symbolic links and need their `dataset`.
     """
     import pyarrow.parquet as pq
 

@@ -116,6 +116,26 @@ def test_a_symbolic_link_is_not_kept_instead_of_its_target(out: str, table: str)
     assert kept_files(table) == ["00.png", "01.png", "02.png"]
 
 
+def test_a_wrong_dataset_hides_no_link() -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    Path("empty").mkdir()
+    Path("list.txt").write_text("photos/00.png\n")
+    run(f"infer {EMBEDDER} photos -o t.parquet")
+    run(f"infer {EMBEDDER} photos -o t/ --append")
+    for wrong in ["empty", "list.txt"]:
+        command = f"duplicates t.parquet -o rows.csv --threshold 0.999 --dataset {wrong}"
+        assert "is not found" in run(command, 1)
+        assert kept_files(f"t/ --dataset {wrong}") == ["00.png", "01.png", "02.png"]
+
+
+def test_a_linked_shard_needs_no_dataset() -> None:
+    shutil.make_archive("blob", "tar", "photos")
+    Path("shards").mkdir()
+    Path("shards/0.tar").symlink_to("../blob.tar")
+    run(f"infer {EMBEDDER} shards -o t.parquet")
+    assert len(kept_files("t.parquet")) == 3
+
+
 @pytest.mark.parametrize(("link", "target"), [("a.png", "album/00.png"), ("a", "album")])
 def test_a_single_file_needs_its_dataset_only_if_that_has_links(link: str, target: str) -> None:
     Path("all").mkdir()

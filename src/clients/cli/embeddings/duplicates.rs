@@ -4,6 +4,8 @@ mod groups;
 mod report;
 mod vectors;
 
+use std::path::Path;
+
 use dlc_client::ErrorKind;
 use dlc_client::registry::training::real_path;
 use dlc_evaluation::duplicates::{self, Recall, Scope};
@@ -97,20 +99,12 @@ impl DuplicatesArguments {
         let found = duplicates::find(vectors.matrix(), scope, threshold);
         let remarks = Vec::from_iter(found.recall.map(describe_recall));
         remarks.iter().for_each(|remark| notice(remark));
-        let recorded_images = open_dataset(&table);
-        let images = named_images.as_ref().or(recorded_images.as_ref());
-        let store = images.map(|images| images.source().store());
-        let directory = store.filter(|store| !store.is_remote()).map(|store| store.path());
+        let recorded = open_dataset(&table).filter(|own| own.source().store().check().is_ok());
+        let directory = recorded.as_ref().or(named_images.as_ref()).and_then(local_directory);
         let groups = Groups::new(&vectors.files, own_rows, directory, found);
         // With `--against`, the image to keep is in the other table.
-        if other.is_none() && !groups.members.is_empty() {
-            match &named_images {
-                Some(images) if !table.job.is_appending => check_kept_files(images, &groups)?,
-                None if table.job.has_links => {
-                    return Err(DuplicatesError::Links(table.name).into());
-                }
-                _ => {}
-            }
+        if recorded.is_none() && other.is_none() && !groups.members.is_empty() {
+            check_kept_files(&table, named_images.as_ref(), &groups)?;
         }
         let members = || groups.members.iter().flatten().copied();
         check_files(&table, &vectors, members().filter(|row| *row < own_rows))?;
@@ -206,20 +200,35 @@ fn check_files(
     Ok(())
 }
 
-/// Refuses `--dataset` if it is a directory of images that lacks a file to keep. The file has then
-/// vanished, or the table is of another dataset, whose links are unknown.
-fn check_kept_files(images: &DatasetImages, groups: &Groups) -> Result<(), DuplicatesError> {
-    if !images.source().clone().detect_format().is_ok_and(|found| found.format() == Format::Images)
-    {
+/// Returns the directory to which the names of the `images` are relative, unless it is a bucket.
+fn local_directory(images: &DatasetImages) -> Option<&Path> {
+    let store = images.source().store();
+    (!store.is_remote()).then(|| store.path())
+}
+
+/// Refuses a `table` whose links cannot be seen in the `images` of `--dataset`, or whose files to
+/// keep are not there. A file has then vanished, or the table is of another dataset.
+fn check_kept_files(
+    table: &EmbeddingTable,
+    images: Option<&DatasetImages>,
+    groups: &Groups,
+) -> Result<(), DuplicatesError> {
+    let has_links = table.job.has_links;
+    let Some((images, directory)) = images.zip(images.and_then(local_directory)) else {
+        return if has_links { Err(DuplicatesError::Links(table.name.clone())) } else { Ok(()) };
+    };
+    // The rows of shards and lists need not name files, but rows that have links do.
+    let detected = images.source().clone().detect_format();
+    if !has_links && detected.is_ok_and(|source| source.format() != Format::Images) {
         return Ok(());
     }
-    let kept = groups.members.iter().map(|rows| &groups.files[rows[0]]);
-    // A path that is not UTF-8 is escaped, and cannot be restored from its row.
-    let restorable = kept.filter(|file| !file.contains("\\x"));
-    let paths = Vec::from_iter(restorable.map(|file| RelativePath(file.as_bytes().into())));
-    let stamps = images.source().store().stamp_all(&paths);
-    match paths.into_iter().find(|path| !stamps.found.contains_key(path)) {
-        Some(file) => Err(DuplicatesError::Missing { dataset: images.address().into(), file }),
+    // A URL is no file, and a path that is not UTF-8 is escaped in its row.
+    let is_path = |file: &&String| !file.contains("://") && !file.contains("\\x");
+    let mut kept = groups.members.iter().map(|rows| &groups.files[rows[0]]).filter(is_path);
+    match kept.find(|file| !directory.join(file).exists()) {
+        Some(file) => {
+            Err(DuplicatesError::Missing { dataset: images.address().into(), file: file.clone() })
+        }
         None => Ok(()),
     }
 }
@@ -310,7 +319,7 @@ enum DuplicatesError {
         "{file:?} is not found in {dataset}, so `keep` could be false for the last copy of a \
          picture: give --dataset exactly what you gave `infer`, or compute the table again"
     )]
-    Missing { dataset: String, file: RelativePath },
+    Missing { dataset: String, file: String },
     #[error("--against names the table itself: omit it, to find the duplicates within the table")]
     SameTable,
     #[error("--out cannot write {0}: name a .csv, .jsonl or .parquet file. A page needs --report")]

@@ -28,7 +28,8 @@ impl<'a> LinkSearch<'a> {
         for name in Path::new(file) {
             let listed = self.links.entry(directory.clone()).or_insert_with_key(|at| links_in(at));
             match listed {
-                Some(links) if links.contains(name) => return true,
+                // The member of a linked shard is no file that anyone could delete.
+                Some(links) if links.contains(name) => return self.root.join(file).is_file(),
                 Some(_) => directory.push(name),
                 // The row is of a bucket, a URL or a shard, or this user may not list its directory.
                 None => break,

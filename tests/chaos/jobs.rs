@@ -68,11 +68,13 @@ fn truth_of(input: u32, list: u32) -> String {
     (input % LISTS == list).to_string()
 }
 
+fn entry_of(input: u32, list: u32) -> String {
+    let directory = if input / LISTS % LISTS == list { "link" } else { "images" };
+    format!("{directory}/{input}.png")
+}
+
 fn write_list(path: &Path, list: u32) {
-    let line = |input| {
-        let directory = if input / LISTS % LISTS == list { "link" } else { "images" };
-        format!("{directory}/{input}.png,{}\n", truth_of(input, list))
-    };
+    let line = |input| format!("{},{}\n", entry_of(input, list), truth_of(input, list));
     let lines = String::from_iter((0..INPUTS).map(line));
     std::fs::write(path, format!("path,label\n{lines}")).expect("write the list");
 }
@@ -196,14 +198,15 @@ impl<'a> Jobs<'a> {
         let JobInfo { job, status, dataset, problem, .. } = info;
         let list = (0..).zip(&self.lists).find(|(_, path)| *path == dataset).map(|(list, _)| list);
         let result = if *status == JobStatus::Completed {
-            let rows: Vec<Row> = jobs::results(client, *job)?.rows.collect::<Result<_, _>>()?;
+            let mut rows: Vec<Row> = jobs::results(client, *job)?.rows.collect::<Result<_, _>>()?;
+            let surplus = list.map_or(Ok(()), |list| self.remove_unpruned(&mut rows, list, info));
             let is_current = |row: &Row| {
                 list.zip(input_of(row))
                     .is_none_or(|(list, input)| row.truth == Some(truth_of(input, list)))
             };
-            test_checkers::rows::check(&rows, Some(INPUTS.into()), |row| {
+            surplus.and(test_checkers::rows::check(&rows, Some(INPUTS.into()), |row| {
                 is_correct(row) && is_current(row)
-            })
+            }))
         } else {
             Err(format!("is {status:?}: {problem:?}"))
         };
@@ -216,6 +219,30 @@ impl<'a> Jobs<'a> {
             .check(guarantee, result.map_err(|error| format!("job {job} over {dataset} {error}")));
         self.run.count(&format!("jobs checked: {kind}"));
         Ok(())
+    }
+
+    /// Removes the rows of other lists, if the run has rightly refused to prune them: its client's
+    /// node has failed, and another node has listed the dataset.
+    fn remove_unpruned(
+        &self,
+        rows: &mut Vec<Row>,
+        list: u32,
+        info: &JobInfo,
+    ) -> Result<(), String> {
+        let Some(run) = info.run() else { return Ok(()) };
+        let Some(refusal) = &run.prune_refusal else { return Ok(()) };
+        if !refusal.contains("has listed the dataset") {
+            return Err(format!("has not pruned: {refusal}"));
+        }
+        self.run.count("runs that may not prune");
+        let is_of_other_list =
+            |row: &mut Row| input_of(row).is_some_and(|input| row.file != entry_of(input, list));
+        let unpruned = rows.extract_if(.., is_of_other_list).filter(is_correct).count() as u64;
+        if unpruned == run.vanished {
+            Ok(())
+        } else {
+            Err(format!("has kept {unpruned} correct rows of {} vanished inputs", run.vanished))
+        }
     }
 
     /// Waits until all jobs have ended and are checked.

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -152,25 +153,73 @@ def test_a_single_file_needs_its_dataset_only_if_that_has_links(link: str, targe
     assert len(dlc.duplicates(table, against="plain.parquet", threshold=0.999)) == len(table)
     found = dlc.duplicates(table, threshold=0.999, dataset="all").to_pylist()
     kept = [row["file"] for row in found if row["keep"]]
-    assert kept == ["album/00.png", "album/01.png", "album/02.png"]
+    # Deleting `a/00.png` would delete `album/00.png`.
+    folders = ["a", "album"] if link == "a" else ["album"]
+    assert kept == [f"{folder}/0{number}.png" for folder in folders for number in range(3)]
 
 
-def test_a_named_dataset_must_have_the_files_to_keep() -> None:
+def test_a_vanished_file_is_not_kept_instead_of_its_copy() -> None:
     run(f"infer {EMBEDDER} photos -o t.parquet")
-    command = "duplicates t.parquet -o rows.csv --threshold 0.999 --dataset"
-    assert "last copy" in run(f"{command} .", 1)
-    Path("photos/03.png").unlink()
-    run(f"{command} photos")
+    run(f"infer {EMBEDDER} photos -o t/ --append")
+    assert "last copy" in run("duplicates t.parquet -o rows.csv --threshold 0.999 --dataset .", 1)
     Path("photos/00.png").unlink()
-    assert '"00.png" is not found' in run(f"{command} photos", 1)
+    for table in ["t.parquet --dataset photos", "t/"]:
+        assert kept_files(table) == ["01.png", "02.png", "03.png"]
 
 
-def test_a_file_is_not_kept_under_a_link_to_its_directory() -> None:
-    Path("all").mkdir()
-    Path("photos").rename("all/album")
-    Path("all/a").symlink_to("album")
-    assert run(f"infer {EMBEDDER} all/*/*.png -o t/")["rows"] == 24
-    assert kept_files("t/") == ["album/00.png", "album/01.png", "album/02.png"]
+def test_a_changed_file_of_a_list_is_refused() -> None:
+    Path("list.txt").write_text("photos/00.png\nphotos/03.png\n")
+    run(f"infer {EMBEDDER} list.txt -o t/")
+    assert kept_files("t/") == ["photos/00.png"]
+    shutil.copy("photos/01.png", "photos/00.png")
+    assert "was changed" in run("duplicates t/ -o rows.csv --threshold 0.999", 1)
+    shutil.rmtree("photos")
+    assert kept_files("t/") == ["photos/00.png"]
+
+
+def delete_duplicates(table: str, directory: str) -> set[bytes]:
+    """Deletes the files whose `keep` is false, and returns the contents of the others."""
+    kept = kept_files(table)
+    for file in pq.read_table("rows.parquet")["file"].to_pylist():
+        if file not in kept:
+            Path(directory, file.removeprefix("file://")).unlink(missing_ok=True)
+    return {Path(directory, file.removeprefix("file://")).read_bytes() for file in kept}
+
+
+@pytest.mark.parametrize("out", ["t/", "t.parquet"])
+@pytest.mark.parametrize(
+    "alias", ["link/00.png", "./photos/00.png", "a.png", "b.png", "file://{}/a.png"]
+)
+def test_no_further_name_of_a_file_costs_its_picture(alias: str, out: str) -> None:
+    picture = Path("photos/00.png").read_bytes()
+    Path("link").symlink_to("photos")
+    Path("a.png").symlink_to("photos/00.png")
+    Path("b.png").symlink_to("long.png")
+    Path("long.png").symlink_to("photos/00.png")
+    others = {"b.png": "long.png", "file://{}/a.png": "file://{}/photos/00.png"}
+    entries = [alias, others.get(alias, "photos/00.png")]
+    Path("list.txt").write_text("\n".join(entry.format(Path.cwd()) for entry in entries))
+    run(f"infer {EMBEDDER} list.txt -o {out}")
+    if out == "t.parquet":
+        assert "symbolic links" in run("duplicates t.parquet -o rows.csv --threshold 0.999", 1)
+    assert delete_duplicates(f"{out} --dataset list.txt", ".") == {picture}
+
+
+def test_a_table_without_its_images_keeps_the_target_of_a_link() -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    os.utime("photos/09.png", (0, 0))
+    run(f"infer {EMBEDDER} photos -o t/")
+    Path("photos").rename("elsewhere")
+    assert len(delete_duplicates("t/", "elsewhere")) == 3
+    assert not Path("elsewhere/09.png").exists()
+
+
+def test_the_links_of_an_upload_are_noticed(node: str) -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    run(f"--node {node} upload_data photos --name uploaded")
+    run(f"--node {node} infer {EMBEDDER} uploaded -o t.parquet")
+    assert "symbolic links" in run("duplicates t.parquet -o rows.csv --threshold 0.999", 1)
+    assert kept_files("t.parquet --dataset photos") == ["00.png", "01.png", "02.png"]
 
 
 def test_an_image_that_a_list_repeats_is_no_duplicate_of_itself() -> None:

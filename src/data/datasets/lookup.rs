@@ -117,6 +117,18 @@ impl Lookup {
     }
 }
 
+/// Returns the absolute path or the S3 address of a row's `file` in the dataset at `root`. Returns
+/// `None` for a URL and for the member of a shard. May block.
+pub fn address_of_file(root: &str, selection: &Selection, file: &str) -> Option<String> {
+    let root = root.trim_end_matches('/');
+    match (selection.format(), split_row(file)) {
+        (Format::Images, _) => Some(format!("{root}/{file}")),
+        (Format::Tar, _) => None,
+        (Format::Parquet, Some(_)) if selection.uploaded.is_none() => None,
+        _ => address_of_entry(root, file).ok().filter(|address| !is_url(address)),
+    }
+}
+
 /// Splits `SHARD#ROW` or `SHARD#ROW.ELEMENT`.
 fn split_row(key: &str) -> Option<(&str, u64, Option<u32>)> {
     let (shard, row) =
@@ -146,11 +158,15 @@ fn check_version(image: &RowImage, stamp: FileStamp) -> Result<(), FileError> {
     if image.has_version(&stamp) { Ok(()) } else { Err(FileError::Changed) }
 }
 
-/// Returns the address that an entry of a list names.
-fn resolve_entry(root: &str, selection: &Selection, entry: &str) -> Result<String, FileError> {
-    let root = root.trim_end_matches('/');
+/// Returns the address that an entry of a list in the directory `root` names.
+fn address_of_entry(root: &str, entry: &str) -> Result<String, FileError> {
     // Only the list's directory matters, so its name is a placeholder.
-    let address = address::resolve(&format!("{root}/list"), entry)?;
+    address::resolve(&format!("{}/list", root.trim_end_matches('/')), entry)
+}
+
+/// Returns the address that an entry of one of the dataset's lists names.
+fn resolve_entry(root: &str, selection: &Selection, entry: &str) -> Result<String, FileError> {
+    let address = address_of_entry(root, entry)?;
     // A relative path starts at its list's directory. If the lists may be in several directories,
     // the row does not say which directory applies.
     let has_subdirectories = selection.detected.is_some()

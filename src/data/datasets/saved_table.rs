@@ -74,7 +74,7 @@ pub struct RecordedJob {
     pub has_other_embeddings: bool,
     /// Whether `--append` has added the rows of another dataset, which may repeat a name.
     pub has_several_datasets: bool,
-    /// Whether a single file says that some of its images are symbolic links.
+    /// Whether a single file says that some of its images may be links to others.
     pub has_links: bool,
     /// Whether the table has `--append`, so that it may outlive its inputs.
     pub is_appending: bool,

@@ -205,7 +205,7 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
-    /// Records in the metadata of a Parquet file that some of the rows' files are symbolic `links`.
+    /// Records in the metadata of a Parquet file that some of the rows' files may be `links`.
     pub fn record_links(&mut self) {
         if let Encoder::Parquet(encoder) = &mut self.encoder {
             encoder.annotate("links", true);

@@ -41,7 +41,7 @@ pub use self::markers::ClientView;
 pub use self::memory::MemoryFile;
 pub use self::parallel::in_parallel;
 pub use self::progress::{record_progress, without_stalling};
-pub use self::revisions::revise_entries;
+pub use self::revisions::{AddressStamps, revise_entries, stamp_addresses};
 pub use self::s3::FIRST_KEYS;
 pub use self::shares::Shares;
 pub use self::store::{Entries, Entry, EntryKind, FileReader, RootId, Skip, Stamps, Store};

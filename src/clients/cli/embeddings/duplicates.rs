@@ -1,10 +1,12 @@
 //! `duplicates`: groups the rows of a table of embeddings that show the same picture.
 
+mod files;
 mod groups;
+mod places;
 mod report;
 mod vectors;
 
-use std::path::Path;
+use std::ops::Range;
 
 use dlc_client::ErrorKind;
 use dlc_client::registry::training::real_path;
@@ -12,14 +14,12 @@ use dlc_evaluation::duplicates::{self, Recall, Scope};
 use dlc_os::terminal::{counted, notice};
 use dlc_rows::{Column, ColumnType, Record, Schema, TableFormat, Value};
 use dlc_types::model::ModelKey;
-use dlc_types::parts::{Identity, IdentityKind};
-use dlc_types::row::{Row, RowImage};
-use dlc_types::source::listing::RelativePath;
-use dlc_types::source::selection::Format;
+use dlc_types::row::Row;
 use dlc_types::{Digest, ModelName};
 use serde_json::json;
 
 use self::groups::Groups;
+use self::places::Places;
 use self::vectors::Vectors;
 use super::{EmbeddingTable, ModelHint};
 use crate::error::Failure;
@@ -97,20 +97,29 @@ impl DuplicatesArguments {
         other.iter().try_for_each(|other| vectors.read(other))?;
         let scope = if other.is_some() { Scope::Against(own_rows) } else { Scope::Within };
         let found = duplicates::find(vectors.matrix(), scope, threshold);
-        let remarks = Vec::from_iter(found.recall.map(describe_recall));
+        let grouped = |rows: Range<usize>| rows.filter(|row| found.groups[*row].is_some());
+        let recorded = files::open_recorded(&table);
+        files::check_versions(&table, recorded.as_ref(), &vectors, grouped(0..own_rows))?;
+        let places = if let Some(other) = &other {
+            let rows = grouped(own_rows..vectors.files.len());
+            files::check_versions(other, files::open_recorded(other).as_ref(), &vectors, rows)?;
+            // The image to keep is in the other table, so there is nothing to choose.
+            Places::default()
+        } else {
+            Places::find(
+                recorded.as_ref().or(named_images.as_ref()),
+                &vectors,
+                grouped(0..own_rows),
+            )
+        };
+        let mut remarks = Vec::from_iter(found.recall.map(describe_recall));
+        let groups = Groups::new(&vectors.files, own_rows, &places, found);
+        if recorded.is_none() {
+            let kept = groups.members.iter().map(|rows| rows[0]).filter(|row| *row < own_rows);
+            files::check_kept(&table, named_images.as_ref(), &vectors, &places, kept)?;
+        }
+        remarks.extend(describe_aliases(groups.aliases.len()));
         remarks.iter().for_each(|remark| notice(remark));
-        let recorded = open_dataset(&table).filter(|own| own.source().store().check().is_ok());
-        let directory = recorded.as_ref().or(named_images.as_ref()).and_then(local_directory);
-        let groups = Groups::new(&vectors.files, own_rows, directory, found);
-        // With `--against`, the image to keep is in the other table.
-        if recorded.is_none() && other.is_none() && !groups.members.is_empty() {
-            check_kept_files(&table, named_images.as_ref(), &groups)?;
-        }
-        let members = || groups.members.iter().flatten().copied();
-        check_files(&table, &vectors, members().filter(|row| *row < own_rows))?;
-        if let Some(other) = &other {
-            check_files(other, &vectors, members().filter(|row| *row >= own_rows))?;
-        }
 
         let written = write(output, &groups, caller)?;
         let headline = self.describe(&groups, threshold);
@@ -158,81 +167,6 @@ impl DuplicatesArguments {
     }
 }
 
-/// Opens the dataset that `table` records, if it is readable.
-fn open_dataset(table: &EmbeddingTable) -> Option<DatasetImages> {
-    DatasetImages::open(table.job.lasting_dataset()?, None).ok()
-}
-
-/// Refuses `table` if its dataset is a directory in which one of the `rows` has lost its file.
-/// Whoever deletes by the column `keep` might otherwise delete the last copy of a picture.
-fn check_files(
-    table: &EmbeddingTable,
-    vectors: &Vectors,
-    rows: impl Iterator<Item = usize>,
-) -> Result<(), DuplicatesError> {
-    // With `--append`, a table may outlive its images.
-    let Some(images) = open_dataset(table).filter(|_| !table.job.is_appending) else {
-        return Ok(());
-    };
-    let mut paths = Vec::new();
-    let mut recorded = Vec::new();
-    for row in rows {
-        let file = &vectors.files[row];
-        // A path that is not UTF-8 cannot be restored from its row.
-        if let Some(identity) = vectors.identities[row]
-            && identity.key == Identity::new(IdentityKind::File, file.as_bytes()).key
-        {
-            paths.push(RelativePath(file.as_bytes().into()));
-            recorded.push(RowImage::of_table(file, identity));
-        }
-    }
-    let store = images.source().store();
-    let stamps = store.stamp_all(&paths);
-    // The images may be elsewhere altogether, as with a missing mount.
-    if stamps.outage.is_some() || store.check().is_err() {
-        return Ok(());
-    }
-    for (path, image) in paths.iter().zip(recorded) {
-        if !stamps.found.get(path).is_some_and(|(stamp, _)| image.has_version(stamp)) {
-            return Err(DuplicatesError::Outdated { table: table.name.clone(), file: image.file });
-        }
-    }
-    Ok(())
-}
-
-/// Returns the directory to which the names of the `images` are relative, unless it is a bucket.
-fn local_directory(images: &DatasetImages) -> Option<&Path> {
-    let store = images.source().store();
-    (!store.is_remote()).then(|| store.path())
-}
-
-/// Refuses a `table` whose links cannot be seen in the `images` of `--dataset`, or whose files to
-/// keep are not there. A file has then vanished, or the table is of another dataset.
-fn check_kept_files(
-    table: &EmbeddingTable,
-    images: Option<&DatasetImages>,
-    groups: &Groups,
-) -> Result<(), DuplicatesError> {
-    let has_links = table.job.has_links;
-    let Some((images, directory)) = images.zip(images.and_then(local_directory)) else {
-        return if has_links { Err(DuplicatesError::Links(table.name.clone())) } else { Ok(()) };
-    };
-    // The rows of shards and lists need not name files, but rows that have links do.
-    let detected = images.source().clone().detect_format();
-    if !has_links && detected.is_ok_and(|source| source.format() != Format::Images) {
-        return Ok(());
-    }
-    // A URL is no file, and a path that is not UTF-8 is escaped in its row.
-    let is_path = |file: &&String| !file.contains("://") && !file.contains("\\x");
-    let mut kept = groups.members.iter().map(|rows| &groups.files[rows[0]]).filter(is_path);
-    match kept.find(|file| !directory.join(file).exists()) {
-        Some(file) => {
-            Err(DuplicatesError::Missing { dataset: images.address().into(), file: file.clone() })
-        }
-        None => Ok(()),
-    }
-}
-
 fn default_threshold(table: &EmbeddingTable) -> Result<f32, DuplicatesError> {
     let model = table.model.recorded().name();
     // Another output of the model has other cosines.
@@ -248,6 +182,13 @@ fn describe_recall(Recall { found, linked }: Recall) -> String {
         "The table is too large to compare all pairs. In a sample, the search has found {found} of \
          the {linked} images that have a duplicate."
     )
+}
+
+fn describe_aliases(count: usize) -> Option<String> {
+    let names = counted(count as u64, "further name");
+    (count > 0).then(|| {
+        format!("`keep` is true for {names}, because deleting one could delete its group's image.")
+    })
 }
 
 fn schema() -> Schema {
@@ -311,7 +252,7 @@ enum DuplicatesError {
     )]
     Outdated { table: String, file: String },
     #[error(
-        "the images of {0} were read through symbolic links, so `keep` could be false for a link's \
+        "some images of {0} may be symbolic links to others, so `keep` could be false for a link's \
          target: on a machine that has them, give --dataset exactly what you gave `infer`"
     )]
     Links(String),

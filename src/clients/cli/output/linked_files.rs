@@ -1,39 +1,75 @@
-//! Notices the symbolic links among the files of a table's rows.
+//! Notices whether two rows of a table may name one file, as a symbolic link and its target do.
 //!
 //! A single Parquet file does not record its dataset, so `duplicates` could not tell a link from
-//! its target. The file records that there is a link, and `duplicates` then asks for the dataset.
+//! its target. The file records that it may have links, and `duplicates` then asks for the dataset.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use dlc_client::ClientError;
+use dlc_client::jobs::JobResults;
+use dlc_datasets::address_of_file;
+use dlc_messages::results::{FileLocation, SharedLocation};
 use dlc_os::progress;
+use dlc_types::parts::hash;
+use dlc_types::row::Row;
+use dlc_types::source::selection::Format;
 
-/// A search below the directory of a dataset. It lists each directory once, because a request for
-/// each file would be slow on a network file system.
-pub(crate) struct LinkSearch<'a> {
-    root: &'a Path,
+/// A search among the files of a dataset. It lists each directory once, because a request for each
+/// file would be slow on a network file system.
+pub(crate) struct LinkSearch {
+    dataset: SharedLocation,
     /// The names of the links in each directory, or `None` if it cannot be listed.
     links: HashMap<PathBuf, Option<HashSet<OsString>>>,
+    /// For the hash of each address that a list has named, the hash of its spelling.
+    spellings: HashMap<u64, u64>,
 }
 
-impl<'a> LinkSearch<'a> {
-    pub(crate) fn new(root: &'a Path) -> LinkSearch<'a> {
-        LinkSearch { root, links: HashMap::new() }
+impl LinkSearch {
+    /// Returns `None` if the job's images were uploaded, and their directory is not here.
+    /// `local_root` is that directory, if the command itself has uploaded them.
+    pub(crate) fn of(
+        results: &mut JobResults,
+        local_root: Option<&str>,
+    ) -> Result<Option<LinkSearch>, ClientError> {
+        let dataset = if let FileLocation::Shared(dataset) = &results.summary.location {
+            dataset.clone()
+        } else {
+            let root = results.uploaded_from()?.or(local_root.map(Into::into));
+            let Some(root) = root.and_then(|root| Path::new(&root).canonicalize().ok()) else {
+                return Ok(None);
+            };
+            SharedLocation { root: root.to_string_lossy().into(), selection: Default::default() }
+        };
+        Ok(Some(LinkSearch { dataset, links: HashMap::new(), spellings: HashMap::new() }))
     }
 
-    /// Returns whether there is a link on the way to `file`, which is the name of a row.
-    pub(crate) fn is_linked(&mut self, file: &str) -> bool {
-        let mut directory = self.root.to_path_buf();
-        for name in Path::new(file) {
-            let listed = self.links.entry(directory.clone()).or_insert_with_key(|at| links_in(at));
-            match listed {
-                // The member of a linked shard is no file that anyone could delete.
-                Some(links) if links.contains(name) => return self.root.join(file).is_file(),
-                Some(_) => directory.push(name),
-                // The row is of a bucket, a URL or a shard, or this user may not list its directory.
-                None => break,
+    /// Returns whether there is a link on the way to the file of `row`, whether that cannot be ruled
+    /// out, or whether an earlier row has named the file in another way.
+    pub(crate) fn may_be_linked(&mut self, row: &Row) -> bool {
+        let SharedLocation { root, selection } = &self.dataset;
+        let Some(address) = address_of_file(root, selection, &row.file) else { return false };
+        if row.outcome.is_error() || !address.starts_with('/') {
+            return false;
+        }
+        if selection.format() != Format::Images {
+            let spelling = hash(&row.file);
+            if *self.spellings.entry(hash(&address)).or_insert(spelling) != spelling {
+                return true;
             }
+        }
+        // A link above the root is on the way to every file below it.
+        let (mut directory, below) = match Path::new(&address).strip_prefix(root) {
+            Ok(below) => (PathBuf::from(root), below),
+            Err(_) => (PathBuf::from("/"), Path::new(&address[1..])),
+        };
+        for name in below {
+            let listed = self.links.entry(directory.clone()).or_insert_with_key(|at| links_in(at));
+            if listed.as_ref().is_none_or(|links| links.contains(name)) {
+                return true;
+            }
+            directory.push(name);
         }
         false
     }

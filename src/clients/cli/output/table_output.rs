@@ -10,7 +10,7 @@ use dlc_client::jobs::JobResults;
 use dlc_client::jobs::{LastRows, RowLimit};
 use dlc_client::{ClientError, ErrorKind};
 use dlc_datasets::SavedTable;
-use dlc_messages::results::{FileLocation, RowSample};
+use dlc_messages::results::RowSample;
 use dlc_model::postprocess::class_names::ClassNames;
 use dlc_os::atomic_file::{AtomicFile, WriteError};
 use dlc_os::signals::Interruptible;
@@ -166,20 +166,17 @@ impl TableOutput {
     /// interrupts. An earlier file then stays in place.
     pub(crate) fn write(
         self,
-        JobResults { summary, mut rows }: JobResults,
+        mut results: JobResults,
         local_root: Option<&str>,
         caller: &mut Caller,
     ) -> Result<WrittenTable, CommandError> {
         // The types of the kept columns are known only once the job has ended.
-        let schema = rows.table_schema()?;
-        let root = match &summary.location {
-            FileLocation::Shared(shared) => Some(shared.root.as_str()),
-            FileLocation::Stored(_) => local_root,
-        };
+        let schema = results.rows.table_schema()?;
         let is_for_duplicates = self.format == TableFormat::Parquet
             && schema.columns.iter().any(|column| column.name == "embedding");
         let mut links =
-            root.filter(|_| is_for_duplicates).map(|root| LinkSearch::new(root.as_ref()));
+            if is_for_duplicates { LinkSearch::of(&mut results, local_root)? } else { None };
+        let JobResults { summary, mut rows } = results;
         let mut has_links = false;
         let mut table = self.begin(schema, &rows.model, caller)?;
         let bar = progress::files(summary.rows, "writing");
@@ -188,7 +185,7 @@ impl TableOutput {
         for (position, row) in (0..).zip(bar.wrap_iter(&mut rows)) {
             let row = row?;
             table.write_row(&row)?;
-            has_links = has_links || links.as_mut().is_some_and(|links| links.is_linked(&row.file));
+            has_links = has_links || links.as_mut().is_some_and(|links| links.may_be_linked(&row));
             if position as u64 + SAMPLE_ROWS as u64 >= summary.rows {
                 // The cluster frees the model's classes with the rows.
                 let truth = row.true_label().map(|truth| names.translate(truth).into());

@@ -54,6 +54,15 @@ impl JobResults<'_> {
         rows.expected = Some(summary.rows);
         Ok(())
     }
+
+    /// Returns the directory from which `upload_data` has taken the job's images, if that is known.
+    ///
+    /// # Errors
+    /// The request fails.
+    pub fn uploaded_from(&mut self) -> Result<Option<String>, ClientError> {
+        let origin = crate::datasets::origin(self.rows.client, &self.summary.spec.dataset)?;
+        Ok(origin.map(|origin| origin.directory))
+    }
 }
 
 /// What to do about a table that lacks the rows of some inputs.

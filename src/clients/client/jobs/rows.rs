@@ -51,7 +51,7 @@ pub struct Rows<'a> {
     /// The row count in the summary of an ended job, which is checked after the last row. `None`
     /// for a running job, and after that check.
     pub(super) expected: Option<u64>,
-    client: &'a mut Client,
+    pub(super) client: &'a mut Client,
     pub(super) failover: Failover,
     job: JobId,
     /// Rows that were read ahead. They come before all others.

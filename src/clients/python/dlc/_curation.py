@@ -70,7 +70,7 @@ def duplicates(
 
     Raises:
         InvalidInputError: A table has no embeddings, the models differ, the model needs a
-            `threshold`, or the images have symbolic links and need their `dataset`.
+            `threshold`, or the images may have symbolic links and need their `dataset`.
     """
     import pyarrow.parquet as pq
 

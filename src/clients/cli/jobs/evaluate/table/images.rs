@@ -1,11 +1,11 @@
 //! The images of a report about a table. This process reads them with the rights of a temporary
 //! node.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use dlc_client::ErrorKind;
 use dlc_client::jobs::Unshared;
-use dlc_datasets::{Lookup, Source};
+use dlc_datasets::{Lookup, Source, address_of_file};
 use dlc_evaluation::{Picture, Thumbnails};
 use dlc_storage::{RootError, ShareError, Shares};
 use dlc_types::row::RowImage;
@@ -22,8 +22,8 @@ pub(crate) struct DatasetImages {
     root: String,
     shares: Shares,
     source: Source,
-    /// The selection with its format, or `None` until that has been detected.
-    selection: Option<Arc<Selection>>,
+    /// The selection with its format, which is detected when it is first needed.
+    selection: OnceLock<Arc<Selection>>,
     lookup: Lookup,
 }
 
@@ -49,14 +49,14 @@ impl DatasetImages {
             root,
             shares,
             source,
-            selection: None,
+            selection: OnceLock::new(),
             lookup: Lookup::default(),
         })
     }
 
     /// Takes the `selection` that a listing has found.
     pub(crate) fn with_selection(self, selection: Arc<Selection>) -> DatasetImages {
-        DatasetImages { selection: Some(selection), ..self }
+        DatasetImages { selection: selection.into(), ..self }
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -70,15 +70,27 @@ impl DatasetImages {
     pub(crate) fn source(&self) -> &Source {
         &self.source
     }
+
+    pub(crate) fn shares(&self) -> &Shares {
+        &self.shares
+    }
+
+    /// Returns the path or the S3 address of a row's `file`, unless it is a URL or in a shard.
+    pub(crate) fn address_of_file(&self, file: &str) -> Option<String> {
+        address_of_file(&self.root, self.selection(), file)
+    }
+
+    fn selection(&self) -> &Arc<Selection> {
+        self.selection.get_or_init(|| {
+            let detected = self.source.clone().detect_format();
+            detected.as_ref().unwrap_or(&self.source).selection().clone()
+        })
+    }
 }
 
 impl Thumbnails for DatasetImages {
     fn picture(&mut self, image: &RowImage, _: u32) -> Option<Picture> {
-        let selection = self.selection.get_or_insert_with(|| {
-            let detected = self.source.clone().detect_format();
-            detected.as_ref().unwrap_or(&self.source).selection().clone()
-        });
-        let selection = selection.clone();
+        let selection = self.selection().clone();
         let content = self.lookup.read(&self.shares, &self.root, selection, image).ok()?;
         Some(Picture::File(content))
     }

@@ -221,8 +221,8 @@ impl<'a> Jobs<'a> {
         Ok(())
     }
 
-    /// Removes the rows of other lists, if the run has rightly refused to prune them: its client's
-    /// node has failed, and another node has listed the dataset.
+    /// Removes the correct rows of other lists, if the run has refused to prune them because not its
+    /// client's node has listed the dataset. That happens when this node fails.
     fn remove_unpruned(
         &self,
         rows: &mut Vec<Row>,
@@ -236,8 +236,9 @@ impl<'a> Jobs<'a> {
         }
         self.run.count("runs that may not prune");
         let is_of_other_list =
-            |row: &mut Row| input_of(row).is_some_and(|input| row.file != entry_of(input, list));
-        let unpruned = rows.extract_if(.., is_of_other_list).filter(is_correct).count() as u64;
+            |row: &Row| input_of(row).is_some_and(|input| row.file != entry_of(input, list));
+        let unpruned = rows.extract_if(.., |row| is_of_other_list(row) && is_correct(row));
+        let unpruned = unpruned.count() as u64;
         if unpruned == run.vanished {
             Ok(())
         } else {

@@ -159,12 +159,15 @@ def test_a_single_file_needs_its_dataset_only_if_that_has_links(link: str, targe
 
 
 def test_a_vanished_file_is_not_kept_instead_of_its_copy() -> None:
+    os.utime("photos/00.png", (0, 0))
     run(f"infer {EMBEDDER} photos -o t.parquet")
     run(f"infer {EMBEDDER} photos -o t/ --append")
     assert "last copy" in run("duplicates t.parquet -o rows.csv --threshold 0.999 --dataset .", 1)
     Path("photos/00.png").unlink()
     for table in ["t.parquet --dataset photos", "t/"]:
         assert kept_files(table) == ["01.png", "02.png", "03.png"]
+    shutil.copy("photos/01.png", "photos/03.png")
+    assert "was changed" in run("duplicates t/ -o rows.csv --threshold 0.999", 1)
 
 
 def test_a_changed_file_of_a_list_is_refused() -> None:
@@ -212,6 +215,48 @@ def test_a_table_without_its_images_keeps_the_target_of_a_link() -> None:
     Path("photos").rename("elsewhere")
     assert len(delete_duplicates("t/", "elsewhere")) == 3
     assert not Path("elsewhere/09.png").exists()
+
+
+@pytest.mark.parametrize("out", ["t/", "t.parquet"])
+@pytest.mark.parametrize("has_subdirectories", [False, True])
+def test_names_that_cannot_be_resolved_cost_no_picture(has_subdirectories: bool, out: str) -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    other = "a.png" if has_subdirectories else Path("photos/00.png").absolute()
+    Path("photos/list.txt").write_text(f"00.png\n{other}\n")
+    run(f"infer {EMBEDDER} {'*/list.txt' if has_subdirectories else 'photos/list.txt'} -o {out}")
+    Path("photos/list.txt").unlink()
+    if out == "t/":
+        assert len(kept_files(out)) == 2
+    else:
+        assert "--out DIR/" in run(f"duplicates {out} -o rows.csv --threshold 0.999", 1)
+
+
+def test_the_only_match_in_the_other_table_must_still_exist() -> None:
+    Path("train").mkdir()
+    shutil.copy("photos/00.png", "train")
+    run(f"infer {EMBEDDER} train -o train-table/")
+    run(f"infer {EMBEDDER} photos/0[012].png -o test-table/")
+    assert kept_files("train-table/ --against test-table/") == []
+    Path("photos/00.png").unlink()
+    assert "last copy" in run("duplicates train-table/ --against test-table/ -o - --threshold .9", 1)
+
+
+def test_a_copy_of_the_dataset_is_compared_by_its_content() -> None:
+    run(f"infer {EMBEDDER} photos -o t/")
+    shutil.copytree("photos", "copy", copy_function=shutil.copy)
+    shutil.rmtree("photos")
+    assert kept_files("t/ --dataset copy") == ["00.png", "01.png", "02.png"]
+    shutil.copy("copy/01.png", "copy/00.png")
+    assert "was changed" in run("duplicates t/ --dataset copy -o rows.csv --threshold 0.999", 1)
+
+
+def test_moved_images_are_examined_where_they_are() -> None:
+    run(f"infer {EMBEDDER} photos -o t/ --append")
+    Path("photos").rename("moved")
+    Path("photos").mkdir()
+    Path("photos/README").touch()
+    Path("moved/00.png").unlink()
+    assert "03.png" in kept_files("t/ --dataset moved")
 
 
 def test_the_links_of_an_upload_are_noticed(node: str) -> None:

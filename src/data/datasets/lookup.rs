@@ -119,14 +119,20 @@ impl Lookup {
 
 /// Returns the absolute path or the S3 address of a row's `file` in the dataset at `root`. Returns
 /// `None` for a URL and for the member of a shard. May block.
-pub fn address_of_file(root: &str, selection: &Selection, file: &str) -> Option<String> {
-    let root = root.trim_end_matches('/');
-    match (selection.format(), split_row(file)) {
-        (Format::Images, _) => Some(format!("{root}/{file}")),
+///
+/// # Errors
+/// The row does not say where its file is, because the dataset has lists in several directories.
+pub fn address_of_file(
+    root: &str,
+    selection: &Selection,
+    file: &str,
+) -> Result<Option<String>, FileError> {
+    Ok(match (selection.format(), split_row(file)) {
+        (Format::Images, _) => Some(Path::new(root).join(file).to_string_lossy().into()),
         (Format::Tar, _) => None,
         (Format::Parquet, Some(_)) if selection.uploaded.is_none() => None,
-        _ => address_of_entry(root, file).ok().filter(|address| !is_url(address)),
-    }
+        _ => Some(resolve_entry(root, selection, file)?).filter(|address| !is_url(address)),
+    })
 }
 
 /// Splits `SHARD#ROW` or `SHARD#ROW.ELEMENT`.
@@ -158,15 +164,11 @@ fn check_version(image: &RowImage, stamp: FileStamp) -> Result<(), FileError> {
     if image.has_version(&stamp) { Ok(()) } else { Err(FileError::Changed) }
 }
 
-/// Returns the address that an entry of a list in the directory `root` names.
-fn address_of_entry(root: &str, entry: &str) -> Result<String, FileError> {
-    // Only the list's directory matters, so its name is a placeholder.
-    address::resolve(&format!("{}/list", root.trim_end_matches('/')), entry)
-}
-
-/// Returns the address that an entry of one of the dataset's lists names.
+/// Returns the address that an entry of a list names.
 fn resolve_entry(root: &str, selection: &Selection, entry: &str) -> Result<String, FileError> {
-    let address = address_of_entry(root, entry)?;
+    let root = root.trim_end_matches('/');
+    // Only the list's directory matters, so its name is a placeholder.
+    let address = address::resolve(&format!("{root}/list"), entry)?;
     // A relative path starts at its list's directory. If the lists may be in several directories,
     // the row does not say which directory applies.
     let has_subdirectories = selection.detected.is_some()

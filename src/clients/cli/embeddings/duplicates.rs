@@ -6,8 +6,6 @@ mod places;
 mod report;
 mod vectors;
 
-use std::ops::Range;
-
 use dlc_client::ErrorKind;
 use dlc_client::registry::training::real_path;
 use dlc_evaluation::duplicates::{self, Recall, Scope};
@@ -18,6 +16,7 @@ use dlc_types::row::Row;
 use dlc_types::{Digest, ModelName};
 use serde_json::json;
 
+use self::files::TableRows;
 use self::groups::Groups;
 use self::places::Places;
 use self::vectors::Vectors;
@@ -68,7 +67,7 @@ fn parse_threshold(text: &str) -> Result<f32, &'static str> {
 }
 
 impl DuplicatesArguments {
-    /// Writes a row for each result of the table. It needs no node, and reads no image.
+    /// Writes a row for each result of the table. It needs no node and no image.
     ///
     /// # Errors
     /// A table is unusable, its model has no default threshold, or an output cannot be written.
@@ -97,27 +96,23 @@ impl DuplicatesArguments {
         other.iter().try_for_each(|other| vectors.read(other))?;
         let scope = if other.is_some() { Scope::Against(own_rows) } else { Scope::Within };
         let found = duplicates::find(vectors.matrix(), scope, threshold);
-        let grouped = |rows: Range<usize>| rows.filter(|row| found.groups[*row].is_some());
-        let recorded = files::open_recorded(&table);
-        files::check_versions(&table, recorded.as_ref(), &vectors, grouped(0..own_rows))?;
+        let own = TableRows::new(&table, &vectors, 0..own_rows, &found);
+        let recorded = own.open_recorded();
+        let images = recorded.as_ref().or(named_images.as_ref());
         let places = if let Some(other) = &other {
-            let rows = grouped(own_rows..vectors.files.len());
-            files::check_versions(other, files::open_recorded(other).as_ref(), &vectors, rows)?;
+            let other = TableRows::new(other, &vectors, own_rows..vectors.files.len(), &found);
+            other.open_recorded().iter().try_for_each(|images| other.check_versions(images))?;
             // The image to keep is in the other table, so there is nothing to choose.
             Places::default()
         } else {
-            Places::find(
-                recorded.as_ref().or(named_images.as_ref()),
-                &vectors,
-                grouped(0..own_rows),
-            )
+            Places::find(images, &vectors, &own.grouped)
         };
         let mut remarks = Vec::from_iter(found.recall.map(describe_recall));
         let groups = Groups::new(&vectors.files, own_rows, &places, found);
-        if recorded.is_none() {
-            let kept = groups.members.iter().map(|rows| rows[0]).filter(|row| *row < own_rows);
-            files::check_kept(&table, named_images.as_ref(), &vectors, &places, kept)?;
+        if recorded.is_none() && other.is_none() {
+            own.check_places(named_images.as_ref(), &groups, &places)?;
         }
+        images.iter().try_for_each(|images| own.check_versions(images))?;
         remarks.extend(describe_aliases(groups.aliases.len()));
         remarks.iter().for_each(|remark| notice(remark));
 
@@ -185,9 +180,9 @@ fn describe_recall(Recall { found, linked }: Recall) -> String {
 }
 
 fn describe_aliases(count: usize) -> Option<String> {
-    let names = counted(count as u64, "further name");
+    let names = counted(count as u64, "name");
     (count > 0).then(|| {
-        format!("`keep` is true for {names}, because deleting one could delete its group's image.")
+        format!("`keep` is also true for {names} that may lead to the file that a group keeps.")
     })
 }
 
@@ -248,17 +243,19 @@ enum DuplicatesError {
     SeveralDatasets(String),
     #[error(
         "{file:?} was changed or removed after {table} was computed, so `keep` could be false for \
-         the last copy of a picture: run the table's job again, with --prune"
+         the last copy of a picture: run the table's job again with --prune, or compute a new \
+         table if it has --append"
     )]
     Outdated { table: String, file: String },
     #[error(
-        "some images of {0} may be symbolic links to others, so `keep` could be false for a link's \
-         target: on a machine that has them, give --dataset exactly what you gave `infer`"
+        "two names in {0} may lead to one file, as with symbolic links, so `keep` could be false \
+         for its only copy: on a machine that has the images, give --dataset exactly what you gave \
+         `infer`, or compute the table with --out DIR/"
     )]
     Links(String),
     #[error(
-        "{file:?} is not found in {dataset}, so `keep` could be false for the last copy of a \
-         picture: give --dataset exactly what you gave `infer`, or compute the table again"
+        "the file {file:?} of {dataset} is not found, so `keep` could be false for the last copy of \
+         a picture: give --dataset what you gave `infer`, or compute the table again"
     )]
     Missing { dataset: String, file: String },
     #[error("--against names the table itself: omit it, to find the duplicates within the table")]

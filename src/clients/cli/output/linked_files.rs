@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use dlc_client::ClientError;
@@ -14,21 +15,23 @@ use dlc_messages::results::{FileLocation, SharedLocation};
 use dlc_os::progress;
 use dlc_types::parts::hash;
 use dlc_types::row::Row;
+use dlc_types::source::address::is_in_bucket;
+use dlc_types::source::listing::RelativePath;
 use dlc_types::source::selection::Format;
 
 /// A search among the files of a dataset. It lists each directory once, because a request for each
 /// file would be slow on a network file system.
 pub(crate) struct LinkSearch {
     dataset: SharedLocation,
-    /// The names of the links in each directory, or `None` if it cannot be listed.
+    /// The names of the links in each directory, as in rows, or `None` if it cannot be listed.
     links: HashMap<PathBuf, Option<HashSet<OsString>>>,
     /// For the hash of each address that a list has named, the hash of its spelling.
     spellings: HashMap<u64, u64>,
 }
 
 impl LinkSearch {
-    /// Returns `None` if the job's images were uploaded, and their directory is not here.
-    /// `local_root` is that directory, if the command itself has uploaded them.
+    /// Begins the search for a job's rows. Returns `None` if its images were uploaded from a
+    /// directory that is not here. `local_root` is the directory of an upload by this command.
     pub(crate) fn of(
         results: &mut JobResults,
         local_root: Option<&str>,
@@ -45,14 +48,18 @@ impl LinkSearch {
         Ok(Some(LinkSearch { dataset, links: HashMap::new(), spellings: HashMap::new() }))
     }
 
-    /// Returns whether there is a link on the way to the file of `row`, whether that cannot be ruled
-    /// out, or whether an earlier row has named the file in another way.
+    /// Takes note of `row`, and returns whether another row may name its file. That is possible if
+    /// its path has a link, cannot be examined, or had another spelling in an earlier row.
     pub(crate) fn may_be_linked(&mut self, row: &Row) -> bool {
-        let SharedLocation { root, selection } = &self.dataset;
-        let Some(address) = address_of_file(root, selection, &row.file) else { return false };
-        if row.outcome.is_error() || !address.starts_with('/') {
+        if row.outcome.is_error() {
             return false;
         }
+        let SharedLocation { root, selection } = &self.dataset;
+        let address = match address_of_file(root, selection, &row.file) {
+            Ok(Some(address)) if !is_in_bucket(&address) => address,
+            Ok(_) => return false,
+            Err(_) => return !is_in_bucket(root),
+        };
         if selection.format() != Format::Images {
             let spelling = hash(&row.file);
             if *self.spellings.entry(hash(&address)).or_insert(spelling) != spelling {
@@ -62,7 +69,7 @@ impl LinkSearch {
         // A link above the root is on the way to every file below it.
         let (mut directory, below) = match Path::new(&address).strip_prefix(root) {
             Ok(below) => (PathBuf::from(root), below),
-            Err(_) => (PathBuf::from("/"), Path::new(&address[1..])),
+            Err(_) => (PathBuf::from("/"), Path::new(address.trim_start_matches('/'))),
         };
         for name in below {
             let listed = self.links.entry(directory.clone()).or_insert_with_key(|at| links_in(at));
@@ -79,5 +86,6 @@ fn links_in(directory: &Path) -> Option<HashSet<OsString>> {
     let _watch = progress::watch(directory);
     let entries = directory.read_dir().ok()?.flatten();
     let links = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink()));
-    Some(links.map(|entry| entry.file_name()).collect())
+    let names = links.map(|entry| RelativePath(entry.file_name().as_bytes().into()));
+    Some(names.map(|name| name.to_string().into()).collect())
 }

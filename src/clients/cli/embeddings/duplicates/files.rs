@@ -1,86 +1,149 @@
 //! Refuses a table that does not fit its files. Whoever deletes by the column `keep` might
 //! otherwise delete the last copy of a picture.
 
+use std::ops::Range;
+use std::sync::Arc;
+
+use dlc_evaluation::duplicates::Duplicates;
+use dlc_os::terminal::notice;
 use dlc_storage::{AddressStamps, stamp_addresses};
-use dlc_types::parts::{Identity, IdentityKind};
+use dlc_types::parts::{Identity, IdentityKind, ShortDigest};
 use dlc_types::row::RowImage;
 use dlc_types::source::address::{is_in_bucket, is_url};
+use dlc_types::source::listing::FileStamp;
 
 use super::DuplicatesError;
+use super::groups::Groups;
 use super::places::{Place, Places};
 use super::vectors::Vectors;
 use crate::embeddings::EmbeddingTable;
 use crate::jobs::evaluate::DatasetImages;
 
-/// Opens the dataset that `table` records, if it is readable.
-pub(super) fn open_recorded(table: &EmbeddingTable) -> Option<DatasetImages> {
-    let images = DatasetImages::open(table.job.lasting_dataset()?, None).ok()?;
-    images.source().store().check().is_ok().then_some(images)
+/// About so many files of a table are looked for, to tell whether its images are within reach.
+const PROBED_ROWS: usize = 20;
+
+/// The rows of one table, among the `vectors` of both.
+pub(super) struct TableRows<'a> {
+    table: &'a EmbeddingTable,
+    vectors: &'a Vectors,
+    all: Range<usize>,
+    pub(super) grouped: Vec<usize>,
 }
 
-/// Refuses `table` if the file of one of the `rows` has changed or vanished in its `recorded`
-/// dataset.
-pub(super) fn check_versions(
-    table: &EmbeddingTable,
-    recorded: Option<&DatasetImages>,
-    vectors: &Vectors,
-    rows: impl Iterator<Item = usize>,
-) -> Result<(), DuplicatesError> {
-    // With `--append`, a table may outlive its images.
-    let Some(images) = recorded.filter(|_| !table.job.is_appending) else { return Ok(()) };
-    let mut addresses = Vec::new();
-    let mut versions = Vec::new();
-    for row in rows {
-        let file = &vectors.files[row];
-        if let Some(identity) = vectors.identities[row]
-            && is_versioned_file(file, identity)
-            && let Some(address) = images.address_of_file(file)
+/// The file of a row, with its recorded identity and today's stamp.
+struct StampedFile {
+    row: usize,
+    identity: Identity,
+    address: Arc<str>,
+    /// `None` if the file is not found.
+    stamp: Option<FileStamp>,
+}
+
+impl<'a> TableRows<'a> {
+    pub(super) fn new(
+        table: &'a EmbeddingTable,
+        vectors: &'a Vectors,
+        all: Range<usize>,
+        found: &Duplicates,
+    ) -> TableRows<'a> {
+        let grouped = all.clone().filter(|row| found.groups[*row].is_some()).collect();
+        TableRows { table, vectors, all, grouped }
+    }
+
+    /// Opens the dataset that the table records, unless none of its files is found there, as with
+    /// a missing mount.
+    pub(super) fn open_recorded(&self) -> Option<DatasetImages> {
+        let images = DatasetImages::open(self.table.job.lasting_dataset()?, None).ok()?;
+        let has_any =
+            |rows: &[usize]| self.stamp(&images, rows).iter().any(|file| file.stamp.is_some());
+        let probed = Vec::from_iter(self.all.clone().step_by(self.all.len() / PROBED_ROWS + 1));
+        (has_any(&probed) || has_any(&self.grouped)).then_some(images)
+    }
+
+    /// Refuses the table if a grouped file has changed or vanished among the `images`.
+    pub(super) fn check_versions(&self, images: &DatasetImages) -> Result<(), DuplicatesError> {
+        // With `--append`, a table may outlive its images.
+        let may_vanish = self.table.job.is_appending;
+        for StampedFile { row, identity, address, stamp } in self.stamp(images, &self.grouped) {
+            let image = RowImage::of_table(&self.vectors.files[row], identity);
+            // A copy of the dataset has other times.
+            let has_same_content = || {
+                let content = || images.shares().read_address(&address).ok();
+                identity.digest.is_some_and(|digest| {
+                    content().is_some_and(|content| ShortDigest::of(&content) == digest)
+                })
+            };
+            if !stamp.map_or(may_vanish, |stamp| image.has_version(&stamp) || has_same_content()) {
+                let table = self.table.name.clone();
+                return Err(DuplicatesError::Outdated { table, file: image.file });
+            }
+        }
+        Ok(())
+    }
+
+    /// Examines those of `rows` that name a file or an object, and have recorded its version.
+    /// Returns nothing if their store does not answer.
+    fn stamp(&self, images: &DatasetImages, rows: &[usize]) -> Vec<StampedFile> {
+        let locate = |&row: &usize| {
+            let file = &self.vectors.files[row];
+            let identity = self.vectors.identities[row].filter(|own| names_its_file(file, *own))?;
+            let address = images.address_of_file(file)?.into();
+            Some(StampedFile { row, identity, address, stamp: None })
+        };
+        let mut files = Vec::from_iter(rows.iter().filter_map(locate));
+        let addresses = Vec::from_iter(files.iter().map(|file| file.address.clone()));
+        let AddressStamps { stamps, outage: None } = stamp_addresses(images.shares(), &addresses)
+        else {
+            return Vec::new();
+        };
+        for (file, found) in files.iter_mut().zip(stamps) {
+            file.stamp = found.map(|(stamp, _)| stamp);
+        }
+        files
+    }
+
+    /// Refuses a table that may have links, unless the files of its groups were examined. Also
+    /// refuses a `named` dataset that lacks all files of a group, because it may be the wrong one.
+    pub(super) fn check_places(
+        &self,
+        named: Option<&DatasetImages>,
+        groups: &Groups,
+        places: &Places,
+    ) -> Result<(), DuplicatesError> {
+        let job = &self.table.job;
+        let mut kept = groups.members.iter().map(|rows| rows[0]);
+        if let Some(images) = named.filter(|_| !job.is_appending)
+            && let Some(row) = kept.find(|row| places.of(*row) == Place::Missing)
         {
-            addresses.push(address.into());
-            versions.push(RowImage::of_table(file, identity));
+            let (dataset, file) = (images.address().into(), groups.files[row].clone());
+            return Err(DuplicatesError::Missing { dataset, file });
         }
-    }
-    let AddressStamps { stamps, outage } = stamp_addresses(images.shares(), &addresses);
-    // The images may be elsewhere altogether, as with a missing mount.
-    if outage.is_some() || stamps.iter().all(Option::is_none) {
-        return Ok(());
-    }
-    for (found, image) in stamps.iter().zip(versions) {
-        if !found.is_some_and(|(stamp, _)| image.has_version(&stamp)) {
-            return Err(DuplicatesError::Outdated { table: table.name.clone(), file: image.file });
+        let is_unexamined = |row: &usize| {
+            let file = &groups.files[*row];
+            let is_examined = match places.of(*row) {
+                Place::File | Place::Link(_) => true,
+                Place::Unseen => false,
+                // An absolute path may be missing because it is on another machine.
+                Place::Missing => named.is_some(),
+            };
+            let may_be_file = self.vectors.identities[*row].is_none_or(|own| own.change_time != 0);
+            !is_examined && may_be_file && !is_url(file) && !is_in_bucket(file)
+        };
+        if self.grouped.iter().any(is_unexamined) {
+            if job.has_links {
+                return Err(DuplicatesError::Links(self.table.name.clone()));
+            }
+            if named.is_none() {
+                notice("the files were not examined: add --dataset before you delete by `keep`");
+            }
         }
+        Ok(())
     }
-    Ok(())
 }
 
-fn is_versioned_file(file: &str, identity: Identity) -> bool {
-    // A path that is not UTF-8 cannot be restored from its row.
-    identity.key == Identity::new(IdentityKind::File, file.as_bytes()).key
-        || identity.version_of_entry().is_some()
-}
-
-/// Refuses a `table` that may have links, unless its `kept` rows were examined. Also refuses the
-/// `named` dataset if it has no file of some group, because it would then hide links.
-pub(super) fn check_kept(
-    table: &EmbeddingTable,
-    named: Option<&DatasetImages>,
-    vectors: &Vectors,
-    places: &Places,
-    kept: impl Iterator<Item = usize>,
-) -> Result<(), DuplicatesError> {
-    for row in kept {
-        let file = &vectors.files[row];
-        let may_be_link = table.job.has_links && !is_url(file) && !is_in_bucket(file);
-        match (places.of(row), named) {
-            (Place::Missing, Some(images)) => {
-                let dataset = images.address().into();
-                return Err(DuplicatesError::Missing { dataset, file: file.clone() });
-            }
-            (Place::Missing | Place::Unseen, _) if may_be_link => {
-                return Err(DuplicatesError::Links(table.name.clone()));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+/// Returns whether `file` is a list's entry with a known version, or a file's exact path. A path
+/// that is not UTF-8 is escaped in its row.
+fn names_its_file(file: &str, identity: Identity) -> bool {
+    identity.version_of_entry().is_some()
+        || identity.key == Identity::new(IdentityKind::File, file.as_bytes()).key
 }

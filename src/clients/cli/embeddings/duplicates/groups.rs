@@ -11,9 +11,9 @@ use super::places::Places;
 pub(super) struct Groups<'a> {
     pub(super) files: &'a [String],
     pub(super) own_rows: usize,
-    /// The rows of each group, with the one to keep first. That is a row of `--against` if there is
-    /// any, and has the best [`Place`](super::places::Place). Of the others it is the shortest
-    /// name, because a copy's name usually has a suffix.
+    /// The rows of each group, with the one to keep first. They are sorted by three keys: a row
+    /// of `--against` comes first, then the best [`Place`](super::places::Place), and then the
+    /// shortest name, because a copy's name usually has a suffix.
     pub(super) members: Vec<Vec<usize>>,
     /// The rows that may name the same file as the first of their group, and are thus kept too.
     pub(super) aliases: HashSet<usize>,

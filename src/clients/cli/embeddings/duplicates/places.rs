@@ -2,12 +2,17 @@
 //! must leave a readable file in each group.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+
+use dlc_os::progress;
+use dlc_types::parts::Identity;
 
 use super::vectors::Vectors;
 use crate::jobs::evaluate::DatasetImages;
 
-/// What a row's name leads to. The earlier in this order, the safer it is to keep.
+/// What a row's name leads to. The variants are sorted, with the best one to keep first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
     File,
@@ -18,49 +23,67 @@ pub(super) enum Place {
     Missing,
 }
 
-/// What tells the files behind two names apart.
+/// The directory entry that deleting a name would remove.
 #[derive(PartialEq, Eq)]
-enum FileId {
-    /// The entry that deleting the name would remove, in the real path of its directory.
-    Entry(PathBuf),
-    /// The size and the times that a directory table has recorded. A link has those of its target,
-    /// and a copy has another change time, unless both were written within one tick of the clock.
-    Stamp { content: u64, change_time: u32 },
+struct Entry {
+    /// The device and the inode of the directory, which may have several paths.
+    device: u64,
+    inode: u64,
+    name: OsString,
+}
+
+/// The size and the times that a directory table has recorded. A link has those of its target, and
+/// a copy has another change time, unless both were written within one tick of the clock.
+#[derive(PartialEq, Eq)]
+struct Stamp {
+    content: u64,
+    change_time: u32,
+}
+
+/// What is known about the file of one row.
+struct Examined {
+    place: Place,
+    entry: Option<Entry>,
+    stamp: Option<Stamp>,
 }
 
 /// The places of some rows.
 #[derive(Default)]
-pub(super) struct Places(HashMap<usize, (Place, Option<FileId>)>);
+pub(super) struct Places(HashMap<usize, Examined>);
 
 impl Places {
     /// Examines the files of `rows`. Without `images`, only an absolute path can be examined.
     pub(super) fn find(
         images: Option<&DatasetImages>,
         vectors: &Vectors,
-        rows: impl Iterator<Item = usize>,
+        rows: &[usize],
     ) -> Places {
-        let find_row = |row: usize| {
+        let find_row = |&row: &usize| {
             let file = &vectors.files[row];
             let address = images.map_or(Some(file.clone()), |images| images.address_of_file(file));
             let path = address.map(PathBuf::from).filter(|path| path.is_absolute());
+            let _watch = path.as_deref().map(progress::watch);
             let place = path.as_deref().map_or(Place::Unseen, place_of);
-            let id = match place {
-                Place::File | Place::Link(_) => path.as_deref().and_then(entry_of),
-                Place::Unseen | Place::Missing => recorded_stamp(vectors, row),
-            };
-            (row, (place, id))
+            let entry = path.filter(|_| matches!(place, Place::File | Place::Link(_)));
+            let entry = entry.as_deref().and_then(entry_of);
+            (row, Examined { place, entry, stamp: vectors.identities[row].and_then(stamp_of) })
         };
-        Places(rows.map(find_row).collect())
+        Places(rows.iter().map(find_row).collect())
     }
 
     pub(super) fn of(&self, row: usize) -> Place {
-        self.0.get(&row).map_or(Place::Unseen, |(place, _)| *place)
+        self.0.get(&row).map_or(Place::Unseen, |examined| examined.place)
     }
 
     /// Returns whether two rows may name one file, as through a link to its directory.
     pub(super) fn may_be_one_file(&self, first: usize, second: usize) -> bool {
-        let id = |row| self.0.get(&row).and_then(|(_, id)| id.as_ref());
-        id(first).is_some() && id(first) == id(second)
+        let (Some(first), Some(second)) = (self.0.get(&first), self.0.get(&second)) else {
+            return false;
+        };
+        match (&first.entry, &second.entry) {
+            (Some(first), Some(second)) => first == second,
+            _ => first.stamp.is_some() && first.stamp == second.stamp,
+        }
     }
 }
 
@@ -77,12 +100,12 @@ fn place_of(path: &Path) -> Place {
     }
 }
 
-fn entry_of(path: &Path) -> Option<FileId> {
-    Some(FileId::Entry(path.parent()?.canonicalize().ok()?.join(path.file_name()?)))
+fn entry_of(path: &Path) -> Option<Entry> {
+    let directory = path.parent()?.metadata().ok()?;
+    Some(Entry { device: directory.dev(), inode: directory.ino(), name: path.file_name()?.into() })
 }
 
-fn recorded_stamp(vectors: &Vectors, row: usize) -> Option<FileId> {
-    // Only a file has a change time.
-    let identity = vectors.identities[row].filter(|identity| identity.change_time != 0)?;
-    Some(FileId::Stamp { content: identity.content, change_time: identity.change_time })
+fn stamp_of(Identity { content, change_time, .. }: Identity) -> Option<Stamp> {
+    // An object, a URL and the member of a shard have no change time, and cannot be links.
+    (change_time != 0).then_some(Stamp { content, change_time })
 }

@@ -75,9 +75,9 @@ impl DatasetImages {
         &self.shares
     }
 
-    /// Returns the path or the S3 address of a row's `file`, unless it is a URL or in a shard.
+    /// Returns the path or the S3 address of a row's `file`, if it has one that is known.
     pub(crate) fn address_of_file(&self, file: &str) -> Option<String> {
-        address_of_file(&self.root, self.selection(), file)
+        address_of_file(&self.root, self.selection(), file).ok()?
     }
 
     fn selection(&self) -> &Arc<Selection> {

@@ -238,7 +238,8 @@ def test_the_only_match_in_the_other_table_must_still_exist() -> None:
     run(f"infer {EMBEDDER} photos/0[012].png -o test-table/")
     assert kept_files("train-table/ --against test-table/") == []
     Path("photos/00.png").unlink()
-    assert "last copy" in run("duplicates train-table/ --against test-table/ -o - --threshold .9", 1)
+    command = "duplicates train-table/ --against test-table/ -o rows.csv --threshold 0.999"
+    assert "last copy" in run(command, 1)
 
 
 def test_a_copy_of_the_dataset_is_compared_by_its_content() -> None:

@@ -260,10 +260,25 @@ def test_moved_images_are_examined_where_they_are() -> None:
     assert "03.png" in kept_files("t/ --dataset moved")
 
 
+def test_a_rewritten_table_needs_its_dataset_only_for_identical_images() -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    pq.write_table(dlc.infer(EMBEDDER, "photos").replace_schema_metadata(), "t.parquet")
+    table = f"t.parquet --model {EMBEDDER}"
+    assert "symbolic links" in run(f"duplicates {table} -o rows.csv --threshold 0.999", 1)
+    assert kept_files(f"{table} --dataset photos") == ["00.png", "01.png", "02.png"]
+
+    similar = np.eye(2, LENGTH, dtype=np.float32) + 1
+    pq.write_table(table_of(similar).replace_schema_metadata(), "t.parquet")
+    assert run(f"duplicates {table} -o rows.csv --threshold 0.9")["duplicates"] == 1
+
+
 def test_the_links_of_an_upload_are_noticed(node: str) -> None:
     Path("photos/a.png").symlink_to("00.png")
     run(f"--node {node} upload_data photos --name uploaded")
+    # The command that writes the table cannot see the directory, as on another machine.
+    Path("photos").rename("elsewhere")
     run(f"--node {node} infer {EMBEDDER} uploaded -o t.parquet")
+    Path("elsewhere").rename("photos")
     assert "symbolic links" in run("duplicates t.parquet -o rows.csv --threshold 0.999", 1)
     assert kept_files("t.parquet --dataset photos") == ["00.png", "01.png", "02.png"]
 

@@ -116,7 +116,7 @@ def test_a_filtered_table_works_if_its_model_is_named(program: str) -> None:
     for line in [
         "infer probe some.parquet -o rows.csv",
         "search some.parquet --like pets/red/03.png",
-        "duplicates some.parquet -o copies.csv --threshold 0.9",
+        "duplicates some.parquet -o copies.csv --threshold 0.9 --dataset pets",
         "train second some.parquet --dataset pets",
     ]:
         assert "--model" in run(line, 1)

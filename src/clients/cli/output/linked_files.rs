@@ -30,8 +30,8 @@ pub(crate) struct LinkSearch {
 }
 
 impl LinkSearch {
-    /// Begins the search for a job's rows. Returns `None` if its images were uploaded from a
-    /// directory that is not here. `local_root` is the directory of an upload by this command.
+    /// Begins the search for a job's rows. Returns `None` if its images are in SDFS, and come
+    /// from no known directory. `local_root` is the directory of an upload by this command.
     pub(crate) fn of(
         results: &mut JobResults,
         local_root: Option<&str>,
@@ -39,11 +39,10 @@ impl LinkSearch {
         let dataset = if let FileLocation::Shared(dataset) = &results.summary.location {
             dataset.clone()
         } else {
-            let root = results.uploaded_from()?.or(local_root.map(Into::into));
-            let Some(root) = root.and_then(|root| Path::new(&root).canonicalize().ok()) else {
-                return Ok(None);
-            };
-            SharedLocation { root: root.to_string_lossy().into(), selection: Default::default() }
+            let local_root = local_root.and_then(|root| Path::new(root).canonicalize().ok());
+            let local_root = local_root.map(|root| root.to_string_lossy().into());
+            let Some(root) = results.uploaded_from()?.or(local_root) else { return Ok(None) };
+            SharedLocation { root, selection: Default::default() }
         };
         Ok(Some(LinkSearch { dataset, links: HashMap::new(), spellings: HashMap::new() }))
     }

@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use dlc_evaluation::duplicates::Duplicates;
-use dlc_os::terminal::notice;
 use dlc_storage::{AddressStamps, stamp_addresses};
 use dlc_types::parts::{Identity, IdentityKind, ShortDigest};
 use dlc_types::row::RowImage;
@@ -21,6 +20,8 @@ use crate::jobs::evaluate::DatasetImages;
 
 /// About so many files of a table are looked for, to tell whether its images are within reach.
 const PROBED_ROWS: usize = 20;
+/// The lowest cosine of two rows of one file, which may have been computed in two precisions.
+const SAME_FILE_COSINE_MIN: f32 = 0.999;
 
 /// The rows of one table, among the `vectors` of both.
 pub(super) struct TableRows<'a> {
@@ -81,7 +82,7 @@ impl<'a> TableRows<'a> {
         Ok(())
     }
 
-    /// Examines those of `rows` that name a file or an object, and have recorded its version.
+    /// Examines the `rows` that name a file or an object, and have recorded its version.
     /// Returns nothing if their store does not answer.
     fn stamp(&self, images: &DatasetImages, rows: &[usize]) -> Vec<StampedFile> {
         let locate = |&row: &usize| {
@@ -115,7 +116,8 @@ impl<'a> TableRows<'a> {
         if let Some(images) = named.filter(|_| !job.is_appending)
             && let Some(row) = kept.find(|row| places.of(*row) == Place::Missing)
         {
-            let (dataset, file) = (images.address().into(), groups.files[row].clone());
+            let dataset = images.address().into();
+            let file = groups.files[row].clone();
             return Err(DuplicatesError::Missing { dataset, file });
         }
         let is_unexamined = |row: &usize| {
@@ -126,16 +128,15 @@ impl<'a> TableRows<'a> {
                 // An absolute path may be missing because it is on another machine.
                 Place::Missing => named.is_some(),
             };
-            let may_be_file = self.vectors.identities[*row].is_none_or(|own| own.change_time != 0);
-            !is_examined && may_be_file && !is_url(file) && !is_in_bucket(file)
+            !is_examined && !is_url(file) && !is_in_bucket(file)
         };
-        if self.grouped.iter().any(is_unexamined) {
-            if job.has_links {
-                return Err(DuplicatesError::Links(self.table.name.clone()));
-            }
-            if named.is_none() {
-                notice("the files were not examined: add --dataset before you delete by `keep`");
-            }
+        let has_twin = |row: &usize| {
+            groups.nearest[*row].is_some_and(|nearest| nearest.cosine >= SAME_FILE_COSINE_MIN)
+        };
+        // A table that another program has rewritten has lost its record of links, with its model.
+        let may_have_links = job.has_links || job.model.is_none() && named.is_none();
+        if may_have_links && self.grouped.iter().any(|row| has_twin(row) && is_unexamined(row)) {
+            return Err(DuplicatesError::Links(self.table.name.clone()));
         }
         Ok(())
     }

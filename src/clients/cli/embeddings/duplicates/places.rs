@@ -32,8 +32,8 @@ struct Entry {
     name: OsString,
 }
 
-/// The size and the times that a directory table has recorded. A link has those of its target, and
-/// a copy has another change time, unless both were written within one tick of the clock.
+/// The size and the times that a directory table has recorded. A link has the stamp of its target.
+/// A copy has another change time, unless both files were written within one tick of the clock.
 #[derive(PartialEq, Eq)]
 struct Stamp {
     content: u64,

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use dlc_messages::datasets::TEMPORARY_TTL;
 use serde_json::{Value, json};
@@ -147,6 +148,41 @@ fn the_page_follows_a_detection_job_through_a_failover() {
     let is_private = "!/photos|injected/.test(document.body.innerHTML) && !document.images.length";
     assert_eq!(anonymous.evaluate(is_private), true);
     anonymous.check_accessibility("job page without a token");
+}
+
+/// A pause makes all workers write their rows to parts, while the galleries read those rows.
+#[test]
+fn a_gallery_misses_no_row_that_moves_to_a_part() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    write_hostile_job(dir);
+    let cluster = start_cluster(dir, 4);
+    let servers = ["n1", "n2", "n3", "n4"].map(|node| split_url(&dashboard_url(&cluster, node)));
+    let count_rows = |(addr, token): &(SocketAddr, String)| {
+        counted_gallery(*addr, token, 0)["sampled"].as_u64().unwrap()
+    };
+    let _stall = Stall::new([dir.join("photos/last.png")].into_iter());
+    cluster.ok("n1", &["infer", "yolo.onnx", "./photos", "1"]);
+    // The blocked task may have other images too.
+    let expected = IMAGES as u64 - 4;
+    wait_until("the workers hold rows", TIMEOUT, || count_rows(&servers[0]) >= expected);
+
+    let is_paused = AtomicBool::new(false);
+    let pause = std::thread::scope(|scope| {
+        for server in &servers {
+            scope.spawn(|| {
+                while !is_paused.load(Ordering::Relaxed) {
+                    let rows = count_rows(server);
+                    assert!(rows >= expected, "only {rows} rows");
+                }
+            });
+        }
+        // The command ends when the parts are stored.
+        let pause = cluster.dlc("n1", &["pause", "0"]);
+        is_paused.store(true, Ordering::Relaxed);
+        pause
+    });
+    assert_eq!(pause.status, 0, "{}", pause.stderr);
 }
 
 #[test]

@@ -141,7 +141,8 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Reads the last unwritten rows, as many as `limit` allows, and leaves the parts unread.
+    /// Reads the last unwritten rows, as many as `limit` allows, and leaves the parts unread. If it
+    /// has asked any worker, it lists the parts in SDFS again.
     pub(super) fn last_unwritten(&mut self, limit: RowLimit) -> Result<LastRows, ClientError> {
         self.read_holders(limit)?;
         let mut last = LastRows::new(limit);
@@ -158,14 +159,13 @@ impl<'a> Rows<'a> {
         stored
     }
 
-    /// Returns the last rows, as many as `limit` allows. It reads only the parts that may have
-    /// them.
-    ///
-    /// # Errors
-    /// A part has no readable replica, or no node is reachable.
-    pub fn last_rows(mut self, limit: RowLimit) -> Result<Vec<Row>, ClientError> {
-        let mut last = self.last_unwritten(limit)?;
-        let mut stored = self.take_stored();
+    /// Offers the rows of the `stored` parts to `last`. It reads only the parts for which there is
+    /// room, so they must have the order of [`Rows::take_stored`].
+    pub(super) fn offer_stored(
+        &mut self,
+        mut stored: Vec<(RowSpan, FileName)>,
+        last: &mut LastRows,
+    ) -> Result<(), ClientError> {
         while let Some((span, name)) = stored.pop()
             && last.has_room_at(span.last.into())
         {
@@ -173,6 +173,18 @@ impl<'a> Rows<'a> {
                 last.insert(row.index.into(), row);
             }
         }
+        Ok(())
+    }
+
+    /// Returns the last rows, as many as `limit` allows. It reads only the parts that may have
+    /// them.
+    ///
+    /// # Errors
+    /// A part has no readable replica, or no node is reachable.
+    pub fn last_rows(mut self, limit: RowLimit) -> Result<Vec<Row>, ClientError> {
+        let mut last = self.last_unwritten(limit)?;
+        let stored = self.take_stored();
+        self.offer_stored(stored, &mut last)?;
         // The rows of the table come before all others, so they get negative positions.
         let mut position = -1;
         while last.has_room_at(position)

@@ -1,5 +1,7 @@
 //! The rows that a job has at one moment, for a reader that picks single parts.
 
+use std::collections::BTreeSet;
+
 use dlc_messages::results::{FileLocation, ResultSummary};
 use dlc_model::postprocess::classification::parse_classes;
 use dlc_types::job::OutputSpec;
@@ -31,9 +33,9 @@ pub struct Snapshot {
     pub location: Option<FileLocation>,
     /// The summary of the job, once it has stored all its rows.
     pub summary: Option<ResultSummary>,
-    /// The last of the rows that are logged or held, in input order.
+    /// The last of the rows that are in none of `parts`, in input order.
     pub unwritten: Vec<Row>,
-    /// All parts, newest first.
+    /// The parts, newest first.
     pub parts: Vec<PartId>,
     table: Option<Parts>,
     failover: Failover,
@@ -53,10 +55,17 @@ impl Snapshot {
     }
 
     fn of_rows(mut rows: Rows, limit: RowLimit) -> Result<Snapshot, ClientError> {
-        // A part that a worker writes from now on is left out, so that no row counts twice.
-        let stored = rows.take_stored().into_iter().map(|(_, name)| PartId::Stored(name));
-        let mut unwritten = rows.last_unwritten(limit)?.into_rows();
+        let stored = rows.take_stored();
+        let mut last = rows.last_unwritten(limit)?;
+        // A worker may have written a part before or after it was asked for its rows. The rows of
+        // such a part count as unwritten, so that each counts once.
+        let known = BTreeSet::from_iter(&stored);
+        let mut just_written = rows.take_stored();
+        just_written.retain(|part| !known.contains(part));
+        rows.offer_stored(just_written, &mut last)?;
+        let mut unwritten = last.into_rows();
         unwritten.retain(|row| !row.is_note());
+        let stored = stored.into_iter().map(|(_, name)| PartId::Stored(name));
         let files = rows.table.iter().flat_map(|table| &table.files);
         let parts = files.map(|file| PartId::Table(*file)).chain(stored).rev().collect();
         let Rows { output, location, table, failover, .. } = rows;

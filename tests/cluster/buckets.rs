@@ -6,7 +6,11 @@ use std::path::Path;
 use serde_json::Value;
 use test_support::digits::{Split, read_digits};
 use test_support::minio::{self, ACCESS_KEY, Minio, SECRET_KEY};
-use test_support::{Cluster, Process, TIMEOUT, wait_until};
+use test_support::onnx::save_model;
+use test_support::{Cluster, Process, TIMEOUT, embeddings, wait_until};
+
+use crate::parts::infer;
+use crate::standalone::dlc;
 
 const SHARE: &str = "s3://images/digits";
 
@@ -132,4 +136,31 @@ fn each_node_uses_its_own_credentials() {
     cluster.ok("n1", &["infer", "lenet", &format!("{SHARE}/none")]);
     assert!(cluster.refused("n1", &["wait", "2"]).contains("no images below"));
     assert_no_secret(&read_log(dir.path(), "n1"));
+}
+
+#[test]
+fn duplicates_keeps_no_vanished_object() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let Some(minio) = Minio::start(&dir.join("minio"), Ipv4Addr::LOCALHOST.into()) else { return };
+    save_model(dir.join("net.onnx"), embeddings::model());
+    let image = std::fs::read(&embeddings::write_images(&dir.join("photos"), 1)[0]).unwrap();
+    minio.put("digits/a.png", &image);
+    minio.put("digits/a-copy.png", &image);
+    let run = |arguments: &[&str]| {
+        let mut command = dlc(dir, &[&["--node", "private"], arguments].concat());
+        minio::configure(&mut command, minio.addr, SECRET_KEY);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let kept_files = || {
+        let rows = run(&["--json", "duplicates", "t/", "--threshold", "0.999", "--out", "-"]);
+        let rows = rows.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        Vec::from_iter(rows.filter(|row| row["keep"] == true).map(|mut row| row["file"].take()))
+    };
+    run(&infer(SHARE, "t/", &["--append"]));
+    assert_eq!(kept_files(), ["a.png"]);
+    minio.delete("digits/a.png");
+    assert_eq!(kept_files(), ["a-copy.png"]);
 }

@@ -218,17 +218,61 @@ def test_a_table_without_its_images_keeps_the_target_of_a_link() -> None:
 
 
 @pytest.mark.parametrize("out", ["t/", "t.parquet"])
-@pytest.mark.parametrize("has_subdirectories", [False, True])
-def test_names_that_cannot_be_resolved_cost_no_picture(has_subdirectories: bool, out: str) -> None:
-    Path("photos/a.png").symlink_to("00.png")
-    other = "a.png" if has_subdirectories else Path("photos/00.png").absolute()
-    Path("photos/list.txt").write_text(f"00.png\n{other}\n")
-    run(f"infer {EMBEDDER} {'*/list.txt' if has_subdirectories else 'photos/list.txt'} -o {out}")
+def test_a_lost_list_costs_no_picture(out: str) -> None:
+    Path("photos/list.txt").write_text(f"00.png\n{Path('photos/00.png').absolute()}\n")
+    run(f"infer {EMBEDDER} photos/list.txt -o {out}")
     Path("photos/list.txt").unlink()
     if out == "t/":
         assert len(kept_files(out)) == 2
     else:
         assert "--out DIR/" in run(f"duplicates {out} -o rows.csv --threshold 0.999", 1)
+
+
+@pytest.mark.parametrize(
+    ("out", "table"),
+    [("t/", "t/"), ("t/ --append", "t/"), ("t.parquet", "t.parquet --dataset */list.txt")],
+)
+def test_names_of_lists_in_several_directories_are_refused(out: str, table: str) -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    Path("photos/list.txt").write_text("00.png\na.png\n")
+    run(f"infer {EMBEDDER} */list.txt -o {out}")
+    assert "one list" in run(f"duplicates {table} -o rows.csv --threshold 0.999", 1)
+    assert kept_files(f"{table.split()[0]} --dataset photos/list.txt") == ["00.png"]
+
+
+@pytest.mark.parametrize("suffix", ["tar", "parquet"])
+def test_the_member_of_a_vanished_shard_is_not_kept(suffix: str) -> None:
+    Path("shards").mkdir()
+    shard = Path(f"shards/0.{suffix}")
+    if suffix == "tar":
+        shutil.make_archive("shards/0", "tar", "photos")
+    else:
+        images = [Path(f"photos/{number:02}.png").read_bytes() for number in range(12)]
+        pq.write_table(pa.table({"image": images}), shard)
+    run(f"infer {EMBEDDER} shards -o t/")
+    run(f"infer {EMBEDDER} shards -o appended/ --append")
+    assert len(kept_files("t/")) == 3
+    shutil.copy(shard, f"shards/train-0.{suffix}")
+    for out in ["t/", "appended/ --append"]:
+        run(f"infer {EMBEDDER} shards -o {out}")
+    shard.unlink()
+    assert "last copy" in run("duplicates t/ -o rows.csv --threshold 0.999", 1)
+    assert [file[:7] for file in kept_files("appended/")] == ["train-0"] * 3
+
+
+def test_the_named_dataset_is_examined_although_the_recorded_one_exists() -> None:
+    run(f"infer {EMBEDDER} photos -o t/")
+    shutil.copytree("photos", "copy")
+    Path("copy/00.png").unlink()
+    assert "last copy" in run("duplicates t/ --dataset copy -o rows.csv --threshold 0.999", 1)
+
+
+def test_a_file_that_is_made_from_a_directory_may_have_links() -> None:
+    Path("photos/a.png").symlink_to("00.png")
+    run(f"infer {EMBEDDER} photos -o t/")
+    pq.write_table(pq.read_table("t/"), "t.parquet")
+    assert "symbolic links" in run("duplicates t.parquet -o rows.csv --threshold 0.999", 1)
+    assert kept_files("t.parquet --dataset photos") == ["00.png", "01.png", "02.png"]
 
 
 def test_the_only_match_in_the_other_table_must_still_exist() -> None:

@@ -46,7 +46,7 @@ pub use self::ground_truth::{GroundTruth, GroundTruthError, Match, Matcher};
 pub use self::image_files::local_images;
 pub use self::labels::{LABELS_FILE, Labels, LabelsError, Split, is_labels_file};
 pub use self::listing::Listing;
-pub use self::lookup::{Lookup, address_of_file};
+pub use self::lookup::{Lookup, address_of_file, address_of_shard};
 pub use self::read_ahead::ReadAhead;
 pub use self::saved_table::{RecordedJob, SavedFile, SavedTable, SavedTableError, Shards};
 pub use self::shards::parquet::{check_parquet, run_if_sandboxed};

@@ -85,11 +85,8 @@ impl Lookup {
         image: &RowImage,
     ) -> Result<Vec<u8>, SourceError> {
         let key = image.file.as_str();
-        let mut slashes = key.match_indices('/').map(|(index, _)| index);
-        let end = slashes
-            .find(|end| Format::of(&key[..*end]) == Format::Tar)
-            .ok_or(FileError::Changed)?;
-        let archive = (root.into(), whole_file(source, &key[..end], image)?);
+        let path = archive_of(key).ok_or(FileError::Changed)?;
+        let archive = (root.into(), whole_file(source, path, image)?);
         let index = self.indexes.get_or_insert_with(archive, |(_, file)| ArchiveIndex {
             members: HashMap::new(),
             rest: Some(shards::first_cursor(file)),
@@ -133,6 +130,22 @@ pub fn address_of_file(
         (Format::Parquet, Some(_)) if selection.uploaded.is_none() => None,
         _ => Some(resolve_entry(root, selection, file)?).filter(|address| !is_url(address)),
     })
+}
+
+/// Returns the absolute path or the S3 address of the shard that has a row's `file` as a member.
+pub fn address_of_shard(root: &str, selection: &Selection, file: &str) -> Option<String> {
+    let shard = match selection.format() {
+        Format::Tar => archive_of(file)?,
+        Format::Parquet if selection.uploaded.is_none() => split_row(file)?.0,
+        _ => return None,
+    };
+    Some(Path::new(root).join(shard).to_string_lossy().into())
+}
+
+/// Returns the archive in `ARCHIVE/MEMBER`.
+fn archive_of(key: &str) -> Option<&str> {
+    let mut paths = key.match_indices('/').map(|(end, _)| &key[..end]);
+    paths.find(|path| Format::of(path) == Format::Tar)
 }
 
 /// Splits `SHARD#ROW` or `SHARD#ROW.ELEMENT`.

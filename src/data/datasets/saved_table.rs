@@ -74,8 +74,8 @@ pub struct RecordedJob {
     pub has_other_embeddings: bool,
     /// Whether `--append` has added the rows of another dataset, which may repeat a name.
     pub has_several_datasets: bool,
-    /// Whether a single file says that some of its images may be links to others.
-    pub has_links: bool,
+    /// Whether the files say that none of their images is a link to another. Parts never say so.
+    pub is_without_links: bool,
     /// Whether the table has `--append`, so that it may outlive its inputs.
     pub is_appending: bool,
     /// The dataset of a directory's latest run. A stranger may have chosen it.
@@ -154,6 +154,9 @@ impl SavedTable {
         let metadata = self.newest().load()?.0.metadata().clone();
         let list_of =
             |key: &str| json::parse(metadata.get(key)?.as_bytes(), JsonKind::Settings).ok();
+        let says_no_links = |metadata: &BTreeMap<String, String>| {
+            metadata.get("links").is_some_and(|text| text == "false")
+        };
         let mut job = RecordedJob {
             model: metadata.get("model").cloned(),
             digest: metadata.get("digest").cloned(),
@@ -165,7 +168,7 @@ impl SavedTable {
             threshold: metadata.get("threshold").and_then(|text| text.parse().ok()),
             is_unfinished: metadata.get("complete").is_some_and(|text| text == "false"),
             is_mixed: metadata.contains_key("mixed"),
-            has_links: metadata.contains_key("links"),
+            is_without_links: says_no_links(&metadata),
             vanished: metadata
                 .get("vanished")
                 .and_then(|text| VanishedWarning::new(text.parse().ok()?)),
@@ -174,6 +177,7 @@ impl SavedTable {
         for file in self.files().filter(|file| !is_part(file.file)) {
             file.read(|reader| {
                 job.is_concatenated |= reader.is_concatenated();
+                job.is_without_links &= says_no_links(reader.metadata());
                 job.lacks_options |= reader.dlc_version().is_some_and(lacks_options);
                 Ok(())
             })?;

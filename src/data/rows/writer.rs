@@ -205,10 +205,10 @@ impl<W: Write> TableWriter<W> {
         }
     }
 
-    /// Records in the metadata of a Parquet file that some of the rows' files may be `links`.
-    pub fn record_links(&mut self) {
+    /// Records in the metadata of a Parquet file whether some of the rows' files may be `links`.
+    pub fn record_links(&mut self, has_links: bool) {
         if let Encoder::Parquet(encoder) = &mut self.encoder {
-            encoder.annotate("links", true);
+            encoder.annotate("links", has_links);
         }
     }
 

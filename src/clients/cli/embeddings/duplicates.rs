@@ -2,6 +2,7 @@
 
 mod files;
 mod groups;
+mod located;
 mod places;
 mod report;
 mod vectors;
@@ -97,22 +98,22 @@ impl DuplicatesArguments {
         let scope = if other.is_some() { Scope::Against(own_rows) } else { Scope::Within };
         let found = duplicates::find(vectors.matrix(), scope, threshold);
         let own = TableRows::new(&table, &vectors, 0..own_rows, &found);
-        let recorded = own.open_recorded();
-        let images = recorded.as_ref().or(named_images.as_ref());
+        let dataset = own.find_dataset(named_images);
         let places = if let Some(other) = &other {
             let other = TableRows::new(other, &vectors, own_rows..vectors.files.len(), &found);
-            other.open_recorded().iter().try_for_each(|images| other.check_versions(images))?;
+            other.find_dataset(None).iter().try_for_each(|found| other.check_versions(found))?;
             // The image to keep is in the other table, so there is nothing to choose.
             Places::default()
         } else {
-            Places::find(images, &vectors, &own.grouped)
+            Places::find(dataset.as_ref().map(|dataset| &dataset.located), &vectors, &own.grouped)
         };
         let mut remarks = Vec::from_iter(found.recall.map(describe_recall));
         let groups = Groups::new(&vectors.files, own_rows, &places, found);
-        if recorded.is_none() && other.is_none() {
-            own.check_places(named_images.as_ref(), &groups, &places)?;
+        if other.is_none() {
+            dataset.iter().try_for_each(|dataset| own.check_names(dataset, &groups, &places))?;
+            own.check_links(dataset.is_some(), &groups, &places)?;
         }
-        images.iter().try_for_each(|images| own.check_versions(images))?;
+        dataset.iter().try_for_each(|dataset| own.check_versions(dataset))?;
         remarks.extend(describe_aliases(groups.aliases.len()));
         remarks.iter().for_each(|remark| notice(remark));
 
@@ -249,8 +250,8 @@ enum DuplicatesError {
     Outdated { table: String, file: String },
     #[error(
         "two names in {0} may lead to one file, as with symbolic links, so `keep` could be false \
-         for its only copy: on a machine that has the images, give --dataset exactly what you gave \
-         `infer`, or compute the table with --out DIR/"
+         for its only copy: on a machine that has the images, name their directory or list with \
+         --dataset, as for `infer`, or compute the table with --out DIR/"
     )]
     Links(String),
     #[error(
@@ -258,6 +259,12 @@ enum DuplicatesError {
          a picture: give --dataset what you gave `infer`, or compute the table again"
     )]
     Missing { dataset: String, file: String },
+    #[error(
+        "{file:?} is relative to a list of {dataset}, and its row does not say to which, so `keep` \
+         could be false for the last copy of a picture: give --dataset the list if there is only \
+         one, or compute the table from one list or from absolute paths"
+    )]
+    Ambiguous { dataset: String, file: String },
     #[error("--against names the table itself: omit it, to find the duplicates within the table")]
     SameTable,
     #[error("--out cannot write {0}: name a .csv, .jsonl or .parquet file. A page needs --report")]

@@ -198,8 +198,8 @@ impl TableOutput {
             writer.record_model(rows.model_record(&summary.spec));
             let vanished = summary.vanished_warning().map_or(0, |warning| warning.count());
             writer.record_flaws(vanished, summary.has_other_model());
-            if has_links {
-                writer.record_links();
+            if is_for_duplicates {
+                writer.record_links(has_links);
             }
             writer.describe_coverage(summary.skipped, summary.is_complete);
         });

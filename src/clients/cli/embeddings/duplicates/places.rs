@@ -8,15 +8,17 @@ use std::path::{Path, PathBuf};
 
 use dlc_os::progress;
 use dlc_types::parts::Identity;
+use dlc_types::source::address::is_in_bucket;
 
+use super::located::{LocatedRows, is_escaped};
 use super::vectors::Vectors;
-use crate::jobs::evaluate::DatasetImages;
 
 /// What a row's name leads to. The variants are sorted, with the best one to keep first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
+    /// A file, an object or the member of a shard, which was found.
     File,
-    /// A URL, an object, the member of a shard, or a file in an unknown directory.
+    /// A URL, or anything in a dataset that is unknown or out of reach.
     Unseen,
     /// A symbolic link, and the length of its chain of links.
     Link(usize),
@@ -52,20 +54,17 @@ struct Examined {
 pub(super) struct Places(HashMap<usize, Examined>);
 
 impl Places {
-    /// Examines the files of `rows`. Without `images`, only an absolute path can be examined.
-    pub(super) fn find(
-        images: Option<&DatasetImages>,
-        vectors: &Vectors,
-        rows: &[usize],
-    ) -> Places {
+    /// Examines the files of `rows`. Unless a row is `located` in a dataset, only an absolute path
+    /// can be examined.
+    pub(super) fn find(located: Option<&LocatedRows>, vectors: &Vectors, rows: &[usize]) -> Places {
         let find_row = |&row: &usize| {
-            let file = &vectors.files[row];
-            let address = images.map_or(Some(file.clone()), |images| images.address_of_file(file));
-            let path = address.map(PathBuf::from).filter(|path| path.is_absolute());
-            let _watch = path.as_deref().map(progress::watch);
-            let place = path.as_deref().map_or(Place::Unseen, place_of);
-            let entry = path.filter(|_| matches!(place, Place::File | Place::Link(_)));
-            let entry = entry.as_deref().and_then(entry_of);
+            let (place, entry) = match located.and_then(|located| located.get(&row)) {
+                Some(found) if found.is_in_shard || is_in_bucket(&found.address) => {
+                    (found.stamp.map_or(Place::Missing, |_| Place::File), None)
+                }
+                Some(found) => examine(&found.address),
+                None => examine(&vectors.files[row]),
+            };
             (row, Examined { place, entry, stamp: vectors.identities[row].and_then(stamp_of) })
         };
         Places(rows.iter().map(find_row).collect())
@@ -87,12 +86,22 @@ impl Places {
     }
 }
 
-fn place_of(path: &Path) -> Place {
-    if !path.is_file() {
-        // A path that is not UTF-8 is escaped in its row, and cannot be restored.
-        let is_escaped = path.to_string_lossy().contains("\\x");
-        return if is_escaped { Place::Unseen } else { Place::Missing };
+fn examine(name: &str) -> (Place, Option<Entry>) {
+    let path = Path::new(name);
+    if !path.is_absolute() {
+        return (Place::Unseen, None);
     }
+    let _watch = progress::watch(path);
+    if path.is_file() {
+        (place_of_file(path), entry_of(path))
+    } else if is_escaped(name) {
+        (Place::Unseen, None)
+    } else {
+        (Place::Missing, None)
+    }
+}
+
+fn place_of_file(path: &Path) -> Place {
     let target = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
     match std::iter::successors(target(&path.into()), target).count() {
         0 => Place::File,

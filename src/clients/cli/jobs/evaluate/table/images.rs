@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use dlc_client::ErrorKind;
 use dlc_client::jobs::Unshared;
-use dlc_datasets::{Lookup, Source, address_of_file};
+use dlc_datasets::{Lookup, Source, address_of_file, address_of_shard};
 use dlc_evaluation::{Picture, Thumbnails};
 use dlc_storage::{RootError, ShareError, Shares};
 use dlc_types::row::RowImage;
@@ -78,6 +78,16 @@ impl DatasetImages {
     /// Returns the path or the S3 address of a row's `file`, if it has one that is known.
     pub(crate) fn address_of_file(&self, file: &str) -> Option<String> {
         address_of_file(&self.root, self.selection(), file).ok()?
+    }
+
+    /// Returns the path or the S3 address of the shard of a row's `file`, if it is in one.
+    pub(crate) fn address_of_shard(&self, file: &str) -> Option<String> {
+        address_of_shard(&self.root, self.selection(), file)
+    }
+
+    /// Returns whether a row's `file` is relative to a list whose directory is unknown.
+    pub(crate) fn is_ambiguous(&self, file: &str) -> bool {
+        address_of_file(&self.root, self.selection(), file).is_err()
     }
 
     fn selection(&self) -> &Arc<Selection> {

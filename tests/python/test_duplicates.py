@@ -137,6 +137,18 @@ def test_a_linked_shard_needs_no_dataset() -> None:
     assert len(kept_files("t.parquet")) == 3
 
 
+@pytest.mark.parametrize(("link", "target"), [("a.tar", "album/0.tar"), ("a", "album")])
+def test_the_members_of_a_shard_are_kept_before_those_of_its_link(link: str, target: str) -> None:
+    shutil.make_archive("shards/album/0", "tar", "photos")
+    Path("shards", link).symlink_to(target)
+    run(f"infer {EMBEDDER} shards/**/*.tar -o t/")
+    kept = kept_files("t/")
+    pictures = {Path("photos", Path(file).name).read_bytes() for file in kept if "album" in file}
+    assert len(pictures) == 3
+    # Rewriting `album/0.tar` would rewrite `a/0.tar`, so all its members are kept.
+    assert len(kept) == (3 + 12 if link == "a" else 3)
+
+
 @pytest.mark.parametrize(("link", "target"), [("a.png", "album/00.png"), ("a", "album")])
 def test_a_single_file_needs_its_dataset_only_if_that_has_links(link: str, target: str) -> None:
     Path("all").mkdir()

@@ -261,8 +261,8 @@ enum DuplicatesError {
     Missing { dataset: String, file: String },
     #[error(
         "{file:?} is relative to a list of {dataset}, and its row does not say to which, so `keep` \
-         could be false for the last copy of a picture: give --dataset the list if there is only \
-         one, or compute the table from one list or from absolute paths"
+         could be false for the last copy of a picture: if the lists are in one directory, name \
+         them, as in --dataset 'DIR/*.parquet'. Otherwise compute the table from one list"
     )]
     Ambiguous { dataset: String, file: String },
     #[error("--against names the table itself: omit it, to find the duplicates within the table")]

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use dlc_os::progress;
 use dlc_types::parts::Identity;
@@ -13,10 +14,11 @@ use dlc_types::source::address::is_in_bucket;
 use super::located::{LocatedRows, is_escaped};
 use super::vectors::Vectors;
 
-/// What a row's name leads to. The variants are sorted, with the best one to keep first.
+/// What the name of a row, or of its shard, leads to. The variants are sorted, with the best one
+/// to keep first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
-    /// A file, an object or the member of a shard, which was found.
+    /// A file or an object that was found.
     File,
     /// A URL, or anything in a dataset that is unknown or out of reach.
     Unseen,
@@ -46,6 +48,8 @@ struct Stamp {
 struct Examined {
     place: Place,
     entry: Option<Entry>,
+    /// The address of the row's shard, which `place` and `entry` then describe.
+    shard: Option<Arc<str>>,
     stamp: Option<Stamp>,
 }
 
@@ -58,14 +62,17 @@ impl Places {
     /// can be examined.
     pub(super) fn find(located: Option<&LocatedRows>, vectors: &Vectors, rows: &[usize]) -> Places {
         let find_row = |&row: &usize| {
-            let (place, entry) = match located.and_then(|located| located.get(&row)) {
-                Some(found) if found.is_in_shard || is_in_bucket(&found.address) => {
+            let found = located.and_then(|located| located.get(&row));
+            let (place, entry) = match found {
+                Some(found) if is_in_bucket(&found.address) => {
                     (found.stamp.map_or(Place::Missing, |_| Place::File), None)
                 }
                 Some(found) => examine(&found.address),
                 None => examine(&vectors.files[row]),
             };
-            (row, Examined { place, entry, stamp: vectors.identities[row].and_then(stamp_of) })
+            let shard = found.filter(|found| found.is_in_shard).map(|found| found.address.clone());
+            let stamp = vectors.identities[row].and_then(stamp_of);
+            (row, Examined { place, entry, shard, stamp })
         };
         Places(rows.iter().map(find_row).collect())
     }
@@ -79,6 +86,9 @@ impl Places {
         let (Some(first), Some(second)) = (self.0.get(&first), self.0.get(&second)) else {
             return false;
         };
+        if first.shard.is_some() && first.shard == second.shard {
+            return false;
+        }
         match (&first.entry, &second.entry) {
             (Some(first), Some(second)) => first == second,
             _ => first.stamp.is_some() && first.stamp == second.stamp,

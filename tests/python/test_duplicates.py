@@ -148,6 +148,12 @@ def test_the_members_of_a_shard_are_kept_before_those_of_its_link(link: str, tar
     # Rewriting `album/0.tar` would rewrite `a/0.tar`, so all its members are kept.
     assert len(kept) == (3 + 12 if link == "a" else 3)
 
+    run(f"infer {EMBEDDER} shards/**/*.tar -o t.parquet")
+    assert "symbolic links" in run("duplicates t.parquet -o rows.csv --threshold 0.999", 1)
+    assert kept_files("t.parquet --dataset shards/**/*.tar") == kept
+    Path("shards").rename("elsewhere")
+    assert len(kept_files("t/")) == 3 + 12
+
 
 @pytest.mark.parametrize(("link", "target"), [("a.png", "album/00.png"), ("a", "album")])
 def test_a_single_file_needs_its_dataset_only_if_that_has_links(link: str, target: str) -> None:

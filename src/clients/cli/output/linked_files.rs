@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use dlc_client::ClientError;
 use dlc_client::jobs::JobResults;
-use dlc_datasets::address_of_file;
+use dlc_datasets::{address_of_file, address_of_shard};
 use dlc_messages::results::{FileLocation, SharedLocation};
 use dlc_os::progress;
 use dlc_types::parts::hash;
@@ -27,6 +27,9 @@ pub(crate) struct LinkSearch {
     links: HashMap<PathBuf, Option<HashSet<OsString>>>,
     /// For the hash of each address that a list has named, the hash of its spelling.
     spellings: HashMap<u64, u64>,
+    /// The addresses of the shards so far, and the files that they lead to.
+    shards: HashSet<String>,
+    shard_files: HashSet<PathBuf>,
 }
 
 impl LinkSearch {
@@ -44,7 +47,13 @@ impl LinkSearch {
             let Some(root) = results.uploaded_from()?.or(local_root) else { return Ok(None) };
             SharedLocation { root, selection: Default::default() }
         };
-        Ok(Some(LinkSearch { dataset, links: HashMap::new(), spellings: HashMap::new() }))
+        Ok(Some(LinkSearch {
+            dataset,
+            links: HashMap::new(),
+            spellings: HashMap::new(),
+            shards: HashSet::new(),
+            shard_files: HashSet::new(),
+        }))
     }
 
     /// Takes note of `row`, and returns whether another row may name its file. That is possible if
@@ -54,6 +63,9 @@ impl LinkSearch {
             return false;
         }
         let SharedLocation { root, selection } = &self.dataset;
+        if let Some(shard) = address_of_shard(root, selection, &row.file) {
+            return self.may_repeat_shard(shard);
+        }
         let address = match address_of_file(root, selection, &row.file) {
             Ok(Some(address)) if !is_in_bucket(&address) => address,
             Ok(_) => return false,
@@ -78,6 +90,17 @@ impl LinkSearch {
             directory.push(name);
         }
         false
+    }
+
+    /// Returns whether a new `shard` may lead to the file of an earlier shard. A link alone does
+    /// not count, because each shard in the cache of Hugging Face is a link.
+    fn may_repeat_shard(&mut self, shard: String) -> bool {
+        if is_in_bucket(&shard) || !self.shards.insert(shard.clone()) {
+            return false;
+        }
+        let path = Path::new(&shard);
+        let _watch = progress::watch(path);
+        !path.canonicalize().is_ok_and(|file| self.shard_files.insert(file))
     }
 }
 

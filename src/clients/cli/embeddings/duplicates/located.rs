@@ -13,7 +13,7 @@ use crate::jobs::evaluate::DatasetImages;
 pub(super) struct Located {
     /// An absolute path, or an S3 address.
     pub(super) address: Arc<str>,
-    /// Whether `address` is that of the image's shard.
+    /// Whether `address` is the address of the image's shard.
     pub(super) is_in_shard: bool,
     /// Today's stamp, or `None` if nothing is found at `address`.
     pub(super) stamp: Option<FileStamp>,

@@ -5,10 +5,9 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use dlc_os::progress;
-use dlc_types::parts::Identity;
+use dlc_types::parts::{Identity, hash};
 use dlc_types::source::address::is_in_bucket;
 
 use super::located::{LocatedRows, is_escaped};
@@ -48,8 +47,8 @@ struct Stamp {
 struct Examined {
     place: Place,
     entry: Option<Entry>,
-    /// The address of the row's shard, which `place` and `entry` then describe.
-    shard: Option<Arc<str>>,
+    /// A hash of the name of the row's shard, which the other fields then describe.
+    shard: Option<u64>,
     stamp: Option<Stamp>,
 }
 
@@ -70,8 +69,15 @@ impl Places {
                 Some(found) => examine(&found.address),
                 None => examine(&vectors.files[row]),
             };
-            let shard = found.filter(|found| found.is_in_shard).map(|found| found.address.clone());
-            let stamp = vectors.identities[row].and_then(stamp_of);
+            let identity = vectors.identities[row];
+            let member = identity.filter(|identity| identity.kind.is_member());
+            let (shard, stamp) = match (found, member) {
+                (Some(found), _) if found.is_in_shard => {
+                    (Some(hash(&found.address.as_ref())), None)
+                }
+                (_, Some(member)) => (Some(member.key[0]), Some(stamp_of_shard(member))),
+                _ => (None, identity.and_then(stamp_of)),
+            };
             (row, Examined { place, entry, shard, stamp })
         };
         Places(rows.iter().map(find_row).collect())
@@ -125,6 +131,11 @@ fn entry_of(path: &Path) -> Option<Entry> {
 }
 
 fn stamp_of(Identity { content, change_time, .. }: Identity) -> Option<Stamp> {
-    // An object, a URL and the member of a shard have no change time, and cannot be links.
+    // An object and a URL have no change time, and cannot be links.
     (change_time != 0).then_some(Stamp { content, change_time })
+}
+
+/// A table records the size and the modification time of a shard, but not its change time.
+fn stamp_of_shard(member: Identity) -> Stamp {
+    Stamp { content: member.revision, change_time: 0 }
 }
